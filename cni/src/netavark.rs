@@ -8,6 +8,7 @@
 
 mod network;
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -81,7 +82,7 @@ impl Container {
         let short_id = self.container_id.get(..12);
         let hostname = aliases.clone().skip_while(|alias| Some(*alias) != short_id).skip(1);
         let own = hostname.chain([self.container_name.as_str()]);
-        let names = RuntimeNames::new(own, aliases, self.network.group());
+        let names = RuntimeNames::new(own, aliases, self.network.namespace());
         if let Some(name) = names.unusable.first() {
             return Err(Error::configuration(format!(
                 "{name:?} would not resolve: use at most {} names, with 1 to 63 letters, digits, hyphens and \
@@ -191,12 +192,11 @@ fn attach(
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.
-fn status_block(interface: &str, attached: &CniAttached, dns: Option<String>) -> Value {
-    let subnet = |address: &String| {
-        let gateway = if address.contains(':') { &attached.gateway6 } else { &attached.gateway };
-        json!({"ipnet": address, "gateway": gateway})
-    };
-    let subnets: Vec<Value> = attached.addresses.iter().map(subnet).collect();
+fn status_block(interface: &str, attached: &CniAttached, dns: Option<Ipv4Addr>) -> Value {
+    let subnets: Vec<Value> = attached
+        .with_gateways()
+        .map(|(address, gateway)| json!({"ipnet": address, "gateway": gateway}))
+        .collect();
     json!({
         "dns_server_ips": Vec::from_iter(dns),
         "dns_search_domains": [],

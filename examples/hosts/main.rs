@@ -180,10 +180,10 @@ fn kill_and_restart(hosts: &mut [Host], containers: &mut [Container], narrator: 
     narrator.command("host2", "kill -9 $(pidof weft)")?;
     hosts[1].kill()?;
     deadline::pause(Duration::from_millis(400));
-    narrator.command("host2", "weft launch --secret-file /etc/weft/secret --resume")?;
+    narrator.command("host2", "weft launch --secret-file /etc/weft/secret")?;
     let peers: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
     let launched = deadline::now();
-    hosts[1].launch(&["--resume", &peers[0], &peers[2]])?;
+    hosts[1].launch(&[&peers[0], &peers[2]])?;
     host::settle(hosts)?;
     deadline::pause(Duration::from_millis(1500));
     let report = flow.finish()?;

@@ -10,8 +10,8 @@ tests:
       - {series: 'weft_encryption{job="weft", instance="a"}', values: 0x60}
       - {series: 'weft_problems{job="weft", instance="a", code="no-secret", severity="warning"}', values: 1x60}
       - {series: 'weft_vip_backends{instance="a", vip="192.0.2.50"}', values: 2x60}
-      - {series: 'weft_dropped_frames_total{instance="a", reason="isolated-by-web"}', values: 0+6000x60}
-      - {series: 'weft_dropped_frames_total{instance="a", reason="a-broadcast-to-an-isolated-container"}', values: 0+6000x60}
+      - {series: 'weft_dropped_frames_total{instance="a", reason="policy-isolated"}', values: 0+6000x60}
+      - {series: 'weft_dropped_frames_total{instance="a", reason="policy-broadcast"}', values: 0+6000x60}
       - {series: 'weft_peers{instance="a", reachable="false"}', values: 0x60}
       - {series: 'weft_last_contact_age_seconds{instance="a"}', values: 2x60}
       - {series: 'weft_ipam_free_addresses{instance="a"}', values: 900000x60}

@@ -164,7 +164,7 @@ groups:
         expr: >-
           sum by (instance, reason) (rate(weft_dropped_frames_total{
             reason!~"congestion|link-local|malformed|bad-source",
-            reason!~"(denied|isolated)-by-.*|.*-isolated-container.*|.*-policies-are-not-known-yet"}[10m])) > 10
+            reason!~"policy-.*"}[10m])) > 10
         for: 10m
         labels: {severity: warning}
         annotations:

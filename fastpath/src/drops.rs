@@ -1,7 +1,7 @@
 //! Counts the packets that our rules drop, by reason and by container.
 //!
-//! Every rule with a counter, in any of our tables, is a drop, and its comment is the reason that users see. A rule
-//! from `Blame::drop` also counts by container. It marks the doomed packet with a hash of the reason:
+//! Every rule with a counter, in any of our tables, is a drop, and the first word of its comment is a [`DropReason`].
+//! A rule from `Blame::drop` also counts by container. It marks the doomed packet with a hash of the comment:
 //!
 //! ```text
 //! set dropped-ports { type ifname . mark; flags dynamic,timeout }        (and two sets for addresses)
@@ -18,13 +18,13 @@
 //! ends that rule, and the packet must still be dropped. Packets that pass pay nothing.
 
 pub(crate) mod io;
-pub mod reason;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, drop, goto, rule};
+use weft_nftables::builder::{self, IpVersion, goto, rule};
 use weft_nftables::{Chain, Expression, Key, Meta, Rule, Set, Table};
+use weft_problem::DropReason;
 
 /// The common prefix of the chains that count by container.
 const CHAINS: &str = "drop-by-";
@@ -50,9 +50,9 @@ pub enum Subject {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Dropped {
     /// All packets, by reason.
-    pub totals: BTreeMap<String, u64>,
+    pub totals: BTreeMap<DropReason, u64>,
     /// The packets whose container is known, by container and reason.
-    pub by_subject: BTreeMap<(Subject, String), u64>,
+    pub by_subject: BTreeMap<(Subject, DropReason), u64>,
 }
 
 /// The field of a packet that identifies the container for which its drop is counted.
@@ -68,7 +68,8 @@ impl Blame {
     const ALL: [Self; 4] = [Self::InputPort, Self::OutputPort, Self::Source, Self::Destination];
 
     /// Returns a rule that drops the packets that match all conditions. Its table must pass through [`with_counters`].
-    pub(crate) fn drop(self, why: &str, conditions: Vec<Expression>) -> Rule {
+    pub(crate) fn drop(self, reason: DropReason, conditions: Vec<Expression>) -> Rule {
+        let why = reason.as_str();
         rule(why, [conditions, count_and_mark(why), vec![goto(&self.chain())]].concat())
     }
 
@@ -89,12 +90,23 @@ impl Blame {
             Self::Source => IpVersion::ALL.map(|ip| count_by_address(ip, ip.source())).into(),
             Self::Destination => IpVersion::ALL.map(|ip| count_by_address(ip, ip.destination())).into(),
         };
-        rules.push(drop("total", Vec::new()));
+        rules.push(builder::drop("total", Vec::new()));
         rules
     }
 }
 
-/// Counts a packet, and marks it with the reason for dropping it. The reason must also be the comment of the rule.
+/// Returns a rule that drops the packets that match all conditions, and counts them for no container.
+pub(crate) fn drop(reason: DropReason, conditions: Vec<Expression>) -> Rule {
+    builder::drop(reason.as_str(), conditions)
+}
+
+/// Returns the reason that the comment of a rule begins with. The names of policies may follow it.
+fn reason_of(comment: &str) -> DropReason {
+    let code = comment.split_once(' ').map_or(comment, |(code, _)| code);
+    DropReason::ALL.iter().copied().find(|reason| reason.as_str() == code).unwrap_or(DropReason::Unknown)
+}
+
+/// Counts a packet, and marks it with `why`, which must also be the comment of the rule.
 pub(crate) fn count_and_mark(why: &str) -> Vec<Expression> {
     vec![Expression::Counter, Expression::Value(mark_of(why).to_ne_bytes().into()), Expression::SetMark]
 }
@@ -130,7 +142,7 @@ pub(crate) fn with_counters(mut table: Table) -> Table {
     table
 }
 
-/// Returns the 32-bit FNV-1a hash of a reason.
+/// Returns the 32-bit FNV-1a hash of a comment.
 fn mark_of(why: &str) -> u32 {
     why.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }

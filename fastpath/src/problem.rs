@@ -65,8 +65,8 @@ impl Component {
             Self::Bridge | Self::Fdb | Self::OtherAddresses => "bridge",
             Self::Removal => "detach",
             Self::Fastpath => "fastpath",
-            Self::HostPorts => "ports",
-            Self::VipRules | Self::VipAddresses => "lan",
+            Self::HostPorts => "host-ports",
+            Self::VipRules | Self::VipAddresses => "vips",
             Self::Native => "native",
             Self::Policies => "policies",
             Self::SourceFilter
@@ -78,7 +78,7 @@ impl Component {
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",
             Self::Routes | Self::SubnetRules | Self::SubnetRoutes => "routes",
-            Self::Sockets => "port",
+            Self::Sockets => "sockets",
             Self::InnerMtu => "mtu",
         }
     }

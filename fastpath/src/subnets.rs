@@ -41,13 +41,15 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, drop, goto, inside, is, is_dnat, link, octets, outside, rule, within,
+    Hook, IpVersion, accept, goto, inside, is, is_dnat, link, octets, outside, rule, within,
 };
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
 };
+use weft_problem::DropReason;
 
 use crate::MacAddr;
+use crate::drops::drop;
 use crate::names::{BridgeName, has_mark, marks_of, route_marks_of, stable_hash, table_name};
 use crate::nat::rules::is_ours;
 use crate::vip::DesiredVips;
@@ -244,14 +246,12 @@ impl SubnetRoutes {
     fn forward(&self, bridge: &BridgeName) -> Vec<Rule> {
         let is_for_here = vec![Expression::Meta(Meta::Mark), is(&mark(bridge, HERE).to_ne_bytes())];
         let has_strayed = [has_mark(route_marks_of(bridge)), is_not_ours(Meta::GroupOut)].concat();
-        let mut rules = vec![
-            accept("to a subnet of this host", is_for_here),
-            drop("no route to the announcer", has_strayed),
-        ];
+        let mut rules =
+            vec![accept("to a subnet of this host", is_for_here), drop(DropReason::NoAnnouncer, has_strayed)];
         if self.is_confined {
             let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
             let leaves = [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), begins].concat();
-            rules.push(drop("no external access", leaves));
+            rules.push(drop(DropReason::NoExternalAccess, leaves));
         }
         rules
     }

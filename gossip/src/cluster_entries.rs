@@ -177,7 +177,11 @@ impl ClusterEntries {
     }
 
     pub(crate) fn note(&mut self, evidence: Evidence) {
-        self.stage = self.stage.after(evidence);
+        let stage = self.stage.after(evidence);
+        if stage != self.stage {
+            tracing::debug!(from = ?self.stage, to = ?stage, ?evidence, "stage changed");
+        }
+        self.stage = stage;
     }
 
     /// Whether a router in this stage has the entries of a cluster with an ID.
@@ -231,6 +235,12 @@ impl ClusterEntries {
     /// Whether the map currently holds this entry's value under its key.
     pub fn is_in_effect(&self, entry: &ClusterEntry) -> bool {
         self.in_force.get(&entry.key).is_some_and(|held| held.value == entry.value)
+    }
+
+    /// Whether writing this entry would change a value, end a conflict, or replace the signature of an earlier secret.
+    pub fn is_changed_by(&self, entry: &ClusterEntry) -> bool {
+        let Some(held) = self.in_force.get(&entry.key) else { return !entry.is_tombstone() };
+        held.value != entry.value || held.discarded().next().is_some() || !self.is_trusted(held)
     }
 
     /// Returns the entry in force if `entry` was submitted to the router `author`, and has lost a conflict against it.

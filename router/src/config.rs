@@ -96,8 +96,6 @@ pub struct Config {
     pub dns: bool,
     /// Whether to dial peers learned through gossip.
     pub discovery: bool,
-    /// Whether the dial targets of the previous launch are kept in addition to those on the command line.
-    pub resume: bool,
     /// Whether `weft-kube` manages this router. Pods then wait for their network policies, the router founds no cluster
     /// by election, and `cluster_id` applies only if the state has none.
     pub managed: bool,
@@ -176,7 +174,6 @@ impl Config {
             ("uplink_rate", self.uplink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),
-            ("resume", self.resume.to_string()),
             ("site", self.site.to_string()),
             ("gateway", self.gateway.to_string()),
             ("bridge", self.bridge.as_str().to_owned()),

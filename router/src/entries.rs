@@ -9,9 +9,10 @@ use weft_gossip::{ClusterEntry, EntryChange, PeerName};
 
 use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 use crate::routes::entries::RouteApproval;
 use crate::vip::entries::{Egress, Published};
+pub(crate) use kinds::unreadable_cluster_entries;
 
 /// The most conflicts that `weft status` describes. The log has all.
 const CONFLICT_LIMIT: usize = 10;
@@ -21,7 +22,7 @@ const NEARLY_FULL: usize = 90;
 /// Returns the name of an entry or a tombstone, as `KIND/ID`.
 #[must_use]
 pub fn name(entry: &ClusterEntry) -> String {
-    if let Some(id) = entry.id::<PolicySet>() {
+    if let Some(id) = entry.id::<AppliedPolicy>() {
         format!("policy/{}", id.escape_debug())
     } else if let Some((at, protocol)) = entry.id::<Published>() {
         format!("publish/{at}/{}", protocol.name().to_lowercase())
@@ -58,7 +59,7 @@ pub(crate) fn conflict(entry: &ClusterEntry) -> Option<String> {
 /// Reports entries that are unreadable or lack the current secret's signature, a map that is nearly full, and conflicts.
 pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let entries = network.mesh.cluster_entries();
-    let host = network.host(network.mesh.name());
+    let host = network.host();
     let renew = "`weft entries renew` on an admin";
     let awaiting = entries.in_force().filter(|entry| !entry.is_tombstone() && !entries.is_trusted(entry));
     let unsigned = match awaiting.count() {
@@ -90,6 +91,10 @@ pub(crate) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
                     "{peer} may have a later change, so solve the problem about it first"
                 )),
                 None if !network.mesh.can_sign() => Remedy::new("see the status of an admin"),
+                // Another host may have chosen the name.
+                None if !name(entry).chars().all(|c| c.is_ascii_alphanumeric() || "-_./:[]".contains(c)) => {
+                    Remedy::new("repeat the discarded change, or remove the entry")
+                }
                 None => Remedy::new("repeat the discarded change, or keep the one in force")
                     .with(host.weft(["entries", "keep", &name(entry)])),
             };

@@ -50,6 +50,8 @@ use crate::peers::network::{ClusterChanges, Network};
 use crate::peers::{Peers, PeersConfig};
 use crate::reconcile::{DesiredHost, Inspection, KernelReport, KernelStatus, Pending, UpdateTracker};
 use crate::status::counters::{Document, Observations};
+use crate::status::readiness::{Applicant, Blocker};
+use crate::status::reporter::Reporter;
 use crate::store::{DirectoryPacer, Durability, State};
 use calls::{Attempt, Calls, Success};
 pub use config::NodeConfig;
@@ -72,6 +74,7 @@ pub struct Node {
     durability: Durability<Deferred>,
     directory_pacer: DirectoryPacer,
     observed: Observations,
+    reporter: Reporter,
     outputs: VecDeque<Output>,
     /// The time of the latest input that no reconcile pass has seen.
     last_input: Option<Instant>,
@@ -109,6 +112,7 @@ impl Node {
             durability: Durability::new(),
             directory_pacer: DirectoryPacer::default(),
             observed,
+            reporter: Reporter::new(now),
             outputs: VecDeque::new(),
             last_input: None,
             has_converged: true,
@@ -204,6 +208,9 @@ impl Node {
         // A call may allocate an address or admit a container, so it needs the effects of all earlier inputs.
         self.reconcile();
         self.cancel_calls_undone_by(&request);
+        if matches!(request, Request::PeerAdd { .. } | Request::PeerForget { .. }) {
+            self.reporter.inputs_changed(now);
+        }
         self.attempt(Call { id, request, since: now }, now);
         self.last_input = Some(now);
     }
@@ -244,11 +251,37 @@ impl Node {
         request: Result<AttachRequest, ApiError>,
         now: Instant,
     ) -> Attempt {
-        let link = self.local.add_container(call, request?, &mut self.peers, &mut self.outputs, now)?;
+        let request = request?;
+        self.wait_for_blockers(&request, now)?;
+        let link = self.local.add_container(call, request, &mut self.peers, &mut self.outputs, now)?;
         // Send the container's anti-spoofing rules and policies now, so they are applied before its link is created.
         self.propagate_local_changes(now);
         self.send_update();
         Ok(Success::PassedOn(Output::Connect(call.id, Box::new(link))))
+    }
+
+    /// Has an attach call retried while the container would get no network.
+    fn wait_for_blockers(&mut self, request: &AttachRequest, now: Instant) -> Result<(), Failure> {
+        let applicant = Applicant {
+            is_pod: request.attachment.pod_name().is_some(),
+            namespace: names::namespace(&request.attachment.names),
+            checks_addresses: false, // The allocation is that check.
+        };
+        let blockers = self.overview(now).blockers(applicant);
+        blockers.into_iter().try_for_each(|blocker| match blocker {
+            // The attach tries the bridge and the disk again, and fails with their own error.
+            Blocker::Problem(_) | Blocker::Bridge => Ok(()),
+            Blocker::Policies(wait) => {
+                // A router without a ring names the peers that it waits for, and may have to start an election.
+                if let Some(allocator) = &mut self.peers.addresses.allocator {
+                    allocator.prime(now)?;
+                }
+                Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice(&self.peers.network))))
+            }
+            Blocker::Sync => {
+                Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()))
+            }
+        })
     }
 
     /// Queues a call for a retry if its failure is transient and its deadline has not passed. Otherwise rejects it.
@@ -456,7 +489,22 @@ impl Node {
         if self.send_record(now) {
             return true;
         }
-        self.update_names_and_rules()
+        if self.update_names_and_rules() {
+            return true;
+        }
+        self.report_problems(now)
+    }
+
+    /// Gossips the codes of this host's problems. Returns whether the mesh has new outputs.
+    fn report_problems(&mut self, now: Instant) -> bool {
+        if !self.reporter.is_due(now) {
+            return false;
+        }
+        let cannot_save = self.durability.is_failing();
+        let overview = self.local.overview(&self.peers, &self.updates, &self.observed, cannot_save, now);
+        let Some(problems) = self.reporter.check(&overview) else { return false };
+        self.peers.network.mesh.set(&(), Some(&problems), now);
+        self.peers.network.mesh.send_record_entries(now)
     }
 
     /// Whether the reconcile passes converged after the last batch. `false` indicates a bug; the simulator checks it.
@@ -472,6 +520,7 @@ impl Node {
     /// Passes changes of membership and of cluster entries to IPAM, VIPs, policies and peer removal.
     fn propagate_cluster_changes(&mut self, changes: &ClusterChanges, now: Instant) {
         if !changes.peers.is_empty() || changes.targets {
+            self.reporter.inputs_changed(now);
             self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
         }
         if changes.keys {
@@ -484,6 +533,7 @@ impl Node {
         self.local.vips.peers_changed(changes.peers.iter().copied(), mesh);
         self.local.routes.peers_changed(&changes.peers, &self.peers.network, now);
         if changes.cluster_entries {
+            self.reporter.inputs_changed(now);
             self.local.reload_cluster_entries(changes, &mut self.peers, now);
         }
         // Persist our incarnation when it changes. Peers may force it up after we lost our state or were removed.
@@ -510,6 +560,7 @@ impl Node {
             routes.inputs_changed();
         }
         if changes.any || changes.serving {
+            self.reporter.inputs_changed(now);
             vips.host_changed();
             self.peers.network.announce(containers.announced(), now);
             names::publish(containers, &mut self.peers.network.mesh, now);
@@ -589,6 +640,7 @@ impl Node {
             self.local.containers.poll_timeout(),
             self.local.denials.poll_timeout(),
             self.local.vips.poll_timeout(),
+            self.reporter.poll_timeout(&self.peers.network.mesh),
         ];
         parts.into_iter().flatten().min()
     }

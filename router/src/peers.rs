@@ -28,8 +28,9 @@ use crate::api::Call;
 use crate::config::Settings;
 use addresses::Addresses;
 use datapath::Size;
-use entries::{HostInstallation, RemoveAfter, Software};
+use entries::{RemoveAfter, Software};
 pub use launch::Launch;
+use network::joining::Joining;
 use network::{Forwarding, Network, naming};
 use ping::Pings;
 pub(crate) use removals::Electorate;
@@ -79,7 +80,12 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// Creates the peer state from the configuration and the state that the previous run saved.
-    pub(crate) fn new(settings: Arc<Settings>, config: PeersConfig, now: Instant) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, mut config: PeersConfig, now: Instant) -> Self {
+        let joining = Joining {
+            configured: config.mesh.targets.clone(),
+            added: config.launch.targets.iter().filter_map(|target| target.parse().ok()).collect(),
+        };
+        config.mesh.targets.extend(joining.added.iter().cloned());
         let MeshConfig { incarnation, boot, .. } = config.mesh;
         let identity = config.mesh.identity.clone();
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
@@ -90,7 +96,6 @@ impl Peers {
         mesh.recall_gateways(&config.launch.gateways, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         mesh.set(&(), Some(&Software { version: env!("CARGO_PKG_VERSION").to_owned() }), now);
-        mesh.set(&(), Some(&HostInstallation(settings.host.installation.clone())), now);
         let mut allocator = config
             .ipam
             .map(|ipam| Allocator::new(ipam, settings.me, settings.nickname.clone(), config.seed, now));
@@ -105,19 +110,17 @@ impl Peers {
             mesh.expect_peers(now);
         }
         let forwarding = Forwarding::new(&mesh, config.datapaths, handshakes);
-        let mut network =
-            Network::new(Arc::clone(&settings), mesh, forwarding, config.launch.launched_with, now);
+        let mut network = Network::new(Arc::clone(&settings), mesh, forwarding, joining, now);
         let addresses = Addresses::new(allocator, &mut network, now);
         Self { settings, network, addresses, removals: Removals::default(), pings: Pings::default() }
     }
 
     /// Returns the cluster ID, the incarnation and the dial targets, to be saved for the next start.
     pub(crate) fn launch(&self, incarnation: u64) -> Launch {
-        let targets = self.network.mesh.targets().iter().map(ToString::to_string).collect();
+        let targets = self.network.joining.added.iter().map(ToString::to_string).collect();
         Launch {
             cluster_id: self.network.mesh.cluster_id(),
             incarnation,
-            launched_with: self.network.joining.launched_with.clone(),
             targets,
             gateways: self.network.mesh.gateway_addresses(),
             vacant_targets: self.network.mesh.vacant_targets().iter().map(ToString::to_string).collect(),
@@ -142,19 +145,29 @@ impl Peers {
         let mut replaced = self.network.mesh.targets();
         replaced.retain(|target| replace && !targets.contains(target));
         self.network.mesh.forget_targets(&replaced, now);
+        let Joining { configured, added } = &mut self.network.joining;
+        added.retain(|target| !replaced.contains(target));
+        // A complete list repeats the configured peers, which must still go when the config drops them.
+        added.extend(targets.iter().filter(|target| !replace || !configured.contains(target)).cloned());
         self.network.mesh.add_targets(targets, now);
         self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
         Ok(())
     }
 
-    pub(crate) fn forget_targets(&mut self, peers: &[String], now: Instant) -> Result<(), ApiError> {
+    /// Stops dialling targets. Returns a note for each that the config will bring back.
+    pub(crate) fn forget_targets(&mut self, peers: &[String], now: Instant) -> Result<Vec<String>, ApiError> {
         let (targets, known) = (targets(peers)?, self.network.mesh.targets());
         if let Some(unknown) = targets.iter().find(|target| !known.contains(target)) {
             return Err(ApiError::failed(format!("{unknown} is not a dial target of this router")));
         }
         self.network.mesh.forget_targets(&targets, now);
         self.addresses.peers_changed(&BTreeSet::new(), &self.network.mesh, now);
-        Ok(())
+        let Joining { configured, added } = &mut self.network.joining;
+        added.retain(|target| !targets.contains(target));
+        let returning = targets.iter().filter(|target| configured.contains(target));
+        Ok(returning
+            .map(|target| format!("{target} returns at a restart, unless you delete it from `peers`"))
+            .collect())
     }
 
     /// Finds a router, which may be this one, by name or nickname.

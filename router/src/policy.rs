@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  weft-kube, leases ──► Kubernetes ─────────────────────┐          ┌──► nftables rules ──► reconciler
-//!  weft policy apply ──► cluster entries ──► PolicySets ─┼─ update ─┤
+//!  weft policy apply ──► entries ──► AppliedPolicies ────┼─ update ─┤
 //!  attachments, names ─► Workloads ──────────────────────┘          └──► Resolved ──► CLI, DNS server, Denials
 //! ```
 //!
@@ -13,6 +13,7 @@
 //! A router enforces the last policies that it had, however stale, and `lagging` names the hosts on which they are. Only
 //! what it knows nothing about stays closed: a container has no network until `permits` has admitted it.
 
+mod applied;
 mod denials;
 mod dns_clients;
 mod docker;
@@ -28,7 +29,6 @@ mod reference;
 mod remote;
 mod report;
 mod resolved;
-mod sets;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,16 +48,17 @@ use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
 use crate::containers::index::{Difference, Listed, NameIndex};
 use crate::peers::network::Network;
+use applied::{AppliedPolicies, Fallbacks};
 pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
-use entries::{PolicyHash, PolicySet, PolicyState};
+use entries::{AppliedPolicy, PolicyHash, PolicyState};
 pub(crate) use exemptions::{Exemption, Exemptions};
 pub use journal::JournalWrite;
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
-use permits::{Admission, Endpoints, Identification, Wait};
+pub(crate) use permits::Wait;
+use permits::{Admission, Endpoints, Identification};
 use resolved::{Closed, Resolved};
-use sets::{Fallbacks, PolicySets};
 
 /// After this many changes of addresses and of set elements, the rules are recomputed, which checks their size limits.
 const MOVE_LIMIT: usize = 2000;
@@ -66,11 +67,11 @@ const MOVE_LIMIT: usize = 2000;
 #[derive(Debug, Default)]
 pub(crate) struct PolicyEngine {
     kubernetes: Kubernetes,
-    sets: PolicySets,
-    /// The hash of `sets`.
+    applied: AppliedPolicies,
+    /// The hash of `applied`.
     hash: PolicyHash,
-    /// What the router waits for if it lacks the policy sets.
-    missing_sets: Option<Wait>,
+    /// What the router waits for if it lacks the applied policies.
+    missing_applied: Option<Wait>,
     /// Whether the cluster has ever had a policy. From then on, every container needs a permit.
     had_policy: bool,
     exemptions: Exemptions,
@@ -78,7 +79,7 @@ pub(crate) struct PolicyEngine {
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
     with_host_resolver: BTreeSet<String>,
-    /// Whether the kernel has the rules for the saved sets, and gossip has yet to deliver the remote containers that
+    /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the remote containers that
     /// they name. Rules computed without those would interrupt allowed connections.
     may_inherit: bool,
     /// The entry in our record.
@@ -182,12 +183,12 @@ impl PolicyEngine {
     pub(crate) fn new(saved: Option<SavedPolicies>, mesh: &Mesh, start: PolicyStart, version: u64) -> Self {
         let SavedPolicies { kubernetes, nodes, fallbacks, isolation, had_policy } = saved.unwrap_or_default();
         let kubernetes = Kubernetes::restore(kubernetes, nodes);
-        let sets = PolicySets::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
+        let applied = AppliedPolicies::restore(fallbacks, isolation.as_deref(), mesh.cluster_entries());
         let mut engine = Self {
             had_policy: had_policy || start.stamp.is_some() || kubernetes.unreadable.is_some(),
             kubernetes,
-            hash: sets.hash(),
-            sets,
+            hash: applied.hash(),
+            applied,
             marks: Marks::new(version),
             changed: true,
             ..Self::default()
@@ -196,16 +197,16 @@ impl PolicyEngine {
             engine.wait_for_confirmation();
         }
         engine.follow_startup(mesh);
-        engine.may_inherit = engine.missing_sets.is_none()
+        engine.may_inherit = engine.missing_applied.is_none()
             && start.stamp == Some(engine.stamp())
-            && !engine.sets.is_empty()
+            && !engine.applied.is_empty()
             && !engine.kubernetes.is_in_use();
         engine
     }
 
     /// Whether there are no policies at the moment.
     fn is_empty(&self) -> bool {
-        self.sets.is_empty() && self.kubernetes.is_empty()
+        self.applied.is_empty() && self.kubernetes.is_empty()
     }
 
     /// Returns the part of the hash that is kept in the kernel.
@@ -221,38 +222,38 @@ impl PolicyEngine {
         SavedPolicies {
             kubernetes: readable.or(self.kubernetes.unreadable.as_ref()).cloned(),
             nodes: self.kubernetes.nodes.clone(),
-            fallbacks: self.sets.fallbacks(),
-            isolation: self.sets.saved_isolation(),
+            fallbacks: self.applied.fallbacks(),
+            isolation: self.applied.saved_isolation(),
             had_policy: self.had_policy,
         }
     }
 
-    /// Decides whether this router has the cluster's policy sets. Returns whether the state file must be rewritten.
+    /// Decides whether this router has the cluster's applied policies. Returns whether the state file must be rewritten.
     pub(crate) fn follow_startup(&mut self, mesh: &Mesh) -> bool {
         let startup = mesh.startup();
-        let had_sets = mesh.cluster_entries().has_had::<PolicySet>();
+        let had_applied = mesh.cluster_entries().has_had::<AppliedPolicy>();
         // A deleted policy leaves a tombstone, so the entries of a cluster that has had policies show that. If they do
         // not, they are older than the kernel's rules, unless a peer that has lost nothing has the same.
-        let are_lost = self.had_policy && !had_sets && !self.kubernetes.is_in_use();
+        let are_lost = self.had_policy && !had_applied && !self.kubernetes.is_in_use();
         let is_refuted = are_lost && startup.catch_up == CatchUp::Done && self.is_confirmed(mesh);
-        let had_policy = had_sets || self.had_policy && !is_refuted;
-        let missing_sets = match startup.stage.has_entries() {
+        let had_policy = had_applied || self.had_policy && !is_refuted;
+        let missing_applied = match startup.stage.has_entries() {
             true => (are_lost && !is_refuted).then_some(Wait::LostPolicies),
             false => Some(Wait::Peer),
         };
         let must_save = std::mem::replace(&mut self.had_policy, had_policy) != had_policy;
-        self.changed |= std::mem::replace(&mut self.missing_sets, missing_sets) != missing_sets;
+        self.changed |= std::mem::replace(&mut self.missing_applied, missing_applied) != missing_applied;
         self.changed |= must_save;
         must_save
     }
 
-    /// Whether a connected peer knows the cluster's sets, and has the same ones.
+    /// Whether a connected peer knows the cluster's policies, and has the same ones.
     fn is_confirmed(&self, mesh: &Mesh) -> bool {
         mesh.records()
             .any(|peer| mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash))
     }
 
-    /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is published only once the sets
+    /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is published only once the policies
     /// are on disk too, so that a crash cannot take them back.
     pub(crate) fn publish(
         &mut self,
@@ -261,34 +262,34 @@ impl PolicyEngine {
         mesh: &mut Mesh,
         now: Instant,
     ) {
-        let in_kernel = in_kernel.filter(|_| self.sets.are_readable());
+        let in_kernel = in_kernel.filter(|_| self.applied.are_readable());
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
             known: self.known_hash(),
             enforced: if is_final { in_kernel } else { self.published.enforced },
-            has_unreadable: !self.sets.are_readable(),
+            has_unreadable: !self.applied.are_readable(),
         };
         if std::mem::replace(&mut self.published, state) != state {
             mesh.set(&(), Some(&state), now);
         }
     }
 
-    /// Returns the hash of the policy sets; `None` if they may never have been those of the cluster.
+    /// Returns the hash of the applied policies; `None` if they may never have been those of the cluster.
     pub(crate) fn known_hash(&self) -> Option<PolicyHash> {
-        self.missing_sets.is_none().then_some(self.hash)
+        self.missing_applied.is_none().then_some(self.hash)
     }
 
-    /// Returns what the router waits for if it lacks a policy that may select a container of this group.
-    pub(crate) fn missing_sets(&self, group: Option<&str>) -> Option<Wait> {
-        self.missing_sets.or_else(|| self.sets.miss_policy_for(group).then_some(Wait::Readable))
+    /// Returns what the router waits for if it lacks a policy that may select a container of this namespace.
+    pub(crate) fn missing_applied(&self, namespace: Option<&str>) -> Option<Wait> {
+        self.missing_applied.or_else(|| self.applied.miss_policy_for(namespace).then_some(Wait::Readable))
     }
 
-    /// Whether pods get their policies from `weft-kube`, and not from policy sets.
+    /// Whether pods get their policies from `weft-kube`, and not from applied policies.
     pub(crate) fn has_kubernetes(&self) -> bool {
         self.kubernetes.is_in_use()
     }
 
-    /// Returns the hosts that do not enforce this router's policy sets.
+    /// Returns the hosts that do not enforce this router's applied policies.
     pub(crate) fn lagging(&self, network: &Network) -> Lagging {
         if self.had_policy { Lagging::behind(self.hash, network) } else { Lagging::default() }
     }
@@ -313,9 +314,9 @@ impl PolicyEngine {
         &self.resolved
     }
 
-    /// Returns the policy sets from `weft policy apply`.
-    pub(crate) fn sets(&self) -> &PolicySets {
-        &self.sets
+    /// Returns the policies from `weft policy apply`.
+    pub(crate) fn applied(&self) -> &AppliedPolicies {
+        &self.applied
     }
 
     /// Notes that containers were added or removed, or that their addresses have changed.
@@ -348,8 +349,8 @@ impl PolicyEngine {
 
     /// Follows a change of the containers on another host.
     pub(crate) fn remote_containers_changed(&mut self, difference: &Difference) {
-        self.sets.remote.update(difference);
-        self.changed |= self.sets.remote.identities.is_changed();
+        self.applied.remote.update(difference);
+        self.changed |= self.applied.remote.identities.is_changed();
     }
 
     /// Notes that the records of these peers, or their reachability, have changed.
@@ -397,10 +398,10 @@ impl PolicyEngine {
         closes_pods
     }
 
-    /// Reloads the policy sets from the cluster entries.
+    /// Reloads the applied policies from the cluster entries.
     pub(crate) fn cluster_entries_changed(&mut self, cluster_entries: &ClusterEntries) {
-        if self.sets.read(cluster_entries) {
-            self.hash = self.sets.hash();
+        if self.applied.read(cluster_entries) {
+            self.hash = self.applied.hash();
             self.policies_changed();
         }
     }
@@ -444,7 +445,7 @@ impl PolicyEngine {
     /// set in the kernel has changed.
     pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
         self.changed |= self.kubernetes.follow_leases(network, settings);
-        let sources = [&mut self.kubernetes.pods.addresses, &mut self.sets.remote.addresses];
+        let sources = [&mut self.kubernetes.pods.addresses, &mut self.applied.remote.addresses];
         let moved: Vec<IpAddr> =
             sources.iter().flat_map(|source| source.changes()).take(MOVE_LIMIT).collect();
         if moved.is_empty() {
@@ -473,7 +474,7 @@ impl PolicyEngine {
     /// Recomputes the rules for these containers.
     pub(crate) fn update(&mut self, bridge: &BridgeName, workloads: &Workloads<'_>) {
         let (mut policies, pods) = self.kubernetes.with_containers(&workloads.here);
-        let first = self.sets.add_to(&mut policies, workloads, self.kubernetes.is_in_use());
+        let first = self.applied.add_to(&mut policies, workloads, self.kubernetes.is_in_use());
         tracing::debug!(
             policies = policies.policies.len(),
             endpoints = policies.endpoints.len(),
@@ -488,7 +489,7 @@ impl PolicyEngine {
     }
 
     /// Builds the rules for the kernel. `pods` has the endpoint of each local container in the policies of Kubernetes,
-    /// and `first` is that of the first one in the policy sets.
+    /// and `first` is that of the first one in the applied policies.
     fn compile(
         &self,
         mut policies: Policies,
@@ -500,7 +501,7 @@ impl PolicyEngine {
         // Collect the containers for which this host enforces policies.
         let endpoints = (0..).zip(pods).map(|(at, kubernetes)| Endpoints {
             kubernetes,
-            sets: first.map(|first: u32| first.saturating_add(at)),
+            applied: first.map(|first: u32| first.saturating_add(at)),
         });
         let (mut members, closed) = self.admit(workloads.here.iter().zip(endpoints));
         others::add_ports(&mut members, &self.others); // containers may also be on a Docker network
@@ -521,6 +522,7 @@ impl PolicyEngine {
             members.values().any(|member| !policies.about(&member.endpoints, Direction::Egress).is_empty());
         let local = workloads.here.iter().flat_map(|container| &container.addresses);
         let enforced = local.chain(&self.exemptions.backends).copied().collect();
+        let permitted = members.keys().cloned().collect();
         let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
         // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
@@ -529,6 +531,7 @@ impl PolicyEngine {
             enforced,
             restricts_egress,
             gaps,
+            permitted,
             closed,
             restricted_dns,
         };
@@ -541,16 +544,18 @@ impl PolicyEngine {
         containers: impl Iterator<Item = (&'a LocalContainer, Endpoints)>,
     ) -> (BTreeMap<String, Member>, Vec<Closed>) {
         let admission = Admission {
-            missing_sets: self.missing_sets,
+            missing_applied: self.missing_applied,
             had_policy: self.had_policy,
             kubernetes: &self.kubernetes,
-            sets: &self.sets,
+            applied: &self.applied,
             has_policies: !self.is_empty(),
         };
         let (mut members, mut closed) = (BTreeMap::new(), Vec::new());
         for (one, endpoints) in containers {
             let Some(host_veth) = one.host_veth.clone() else { continue };
-            match admission.admit(one, endpoints) {
+            let verdict = admission.admit(one, endpoints);
+            self.resolved.log_permit(one, &host_veth, verdict.as_ref().err().copied());
+            match verdict {
                 Ok(member) => _ = members.insert(host_veth, member),
                 Err(wait) => closed.push(Closed {
                     name: one.shown(),
@@ -567,7 +572,7 @@ impl PolicyEngine {
     /// Returns the permits for the kernel. A cluster that has never had a policy needs none.
     fn permits(&self, members: BTreeMap<String, Member>, closed: &[Closed], has_docker: bool) -> Permits {
         let closed_elsewhere = closed.iter().flat_map(|one| others::ports(&self.others, &one.host_veth));
-        let may_restrict = !self.is_empty() || self.missing_sets.is_some() || !closed.is_empty();
+        let may_restrict = !self.is_empty() || self.missing_applied.is_some() || !closed.is_empty();
         let closes_gateway = has_docker && may_restrict && !self.others.gateway_bridge.is_shared;
         let gateway = closes_gateway.then(|| docker::gateway_permits(&members, &self.others));
         Permits {

@@ -225,7 +225,8 @@ impl Routes {
         let has_other_sites = self.announced.keys().any(|peer| network.is_in_other_site(*peer));
         let neighbours = if has_other_sites { site_addresses(mesh) } else { Vec::new() };
         let mut admitted = BTreeMap::<IpNet, Vec<PeerName>>::new();
-        self.refused.clear();
+        let before: BTreeMap<_, _> =
+            self.refused.drain(..).map(|(peer, subnet, objection)| ((peer, subnet), objection)).collect();
         for (peer, subnets) in &self.announced {
             // A LAN usually holds hosts of its own site. The kernel exempts their addresses from the route.
             let neighbours = if network.is_in_other_site(*peer) { &neighbours[..] } else { &[] };
@@ -243,6 +244,11 @@ impl Routes {
                         admitted.entry(*subnet).or_default().push(*peer);
                     }
                 }
+            }
+        }
+        for (peer, subnet, objection) in &self.refused {
+            if before.get(&(*peer, *subnet)) != Some(objection) {
+                tracing::debug!(%subnet, %peer, ?objection, "route refused");
             }
         }
         admitted
@@ -286,6 +292,9 @@ impl Routes {
                 tracing::info!(%subnet, %peer, nickname = network.nickname(peer), "subnet routed through a host");
             }
             self.chosen.insert(*subnet, peer);
+        }
+        for (subnet, peer) in before.iter().filter(|(subnet, _)| !self.chosen.contains_key(subnet)) {
+            tracing::debug!(%subnet, %peer, "route withdrawn");
         }
     }
 
@@ -335,7 +344,7 @@ impl Routes {
     /// Returns the routes in use, for `weft status`.
     pub(crate) fn list(&self, network: &Network) -> Vec<weft_api::Route> {
         let route = |(subnet, peer): (&IpNet, &PeerName)| weft_api::Route {
-            subnet: subnet.to_string(),
+            subnet: *subnet,
             host: network.nickname(*peer),
         };
         self.chosen.iter().map(route).collect()
@@ -346,9 +355,11 @@ impl Routes {
         let mut refused = Vec::from_iter(&self.refused);
         refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
         let problems = refused.into_iter().take(REPORT_LIMIT).map(|(peer, subnet, objection)| {
-            let host = network.host(*peer);
-            let name = &host.nickname;
-            let setting = host.setting("routed-subnets");
+            let name = network.nickname(*peer);
+            let setting = match *peer == self.settings.me {
+                true => self.settings.host.setting("routed-subnets"),
+                false => "the setting `routed-subnets`".to_owned(),
+            };
             let remedy = match objection {
                 Objection::Unapproved => {
                     format!("if {name} should get the traffic for this subnet, run `weft route {subnet} {peer}` on an admin")

@@ -5,15 +5,16 @@ pub(crate) mod counters;
 mod doctor;
 pub(crate) mod drops;
 pub mod io;
+pub(crate) mod readiness;
+pub(crate) mod reporter;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
 use weft_api::{
-    ApiError, Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem,
-    Report, Status, ThisPeer,
+    Attachment, Code, Counter, Diagnosis, Endpoint, Ipam, IpamState, Metrics, Owner, Problem, Report, Status,
+    ThisPeer,
 };
-use weft_fastpath::Component;
 use weft_gossip::PeerName;
 use weft_ipam::Allocator;
 
@@ -78,48 +79,16 @@ impl Overview<'_> {
             container_drops: self.container_drops().list(),
             bridge: self.settings.kernel.bridge.to_string(),
             mtu: Some(self.containers.mtu()),
-            dns: self.answers_names().then(|| weft_api::DNS_ADDRESS.to_string()),
+            dns: self.answers_names().then_some(weft_api::DNS_ADDRESS),
             bad_links: status::bad_links(self.network),
-            published: self.vips.published(self.network),
+            published: self.vips.published(&self.vip_context()),
             cluster_id: self.network.mesh.cluster_id().map(|id| id.to_string()),
             egress: self.vips.egress(self.network),
             routes: self.routes.list(self.network),
             policies: self.policies.status(self.network),
+            starting: self.starting_hosts(),
             problems: Diagnosis::new(self.health(), &self.settings.nickname).problems,
         }
-    }
-
-    /// Whether the bridge is set up, and no problem has a code that makes the router unready.
-    pub(crate) fn is_ready(&self) -> bool {
-        matches!(self.updates.check(Component::Bridge), Some(Ok(())))
-            && !self.attach_problems(true).any(|problem| problem.code.makes_unready())
-    }
-
-    /// Returns why the router is not ready; `None` if it is.
-    pub(crate) fn unready_reason(&self) -> Option<String> {
-        (!self.is_ready()).then(|| {
-            let problem = self.attach_problems(true).find(|problem| problem.code.makes_unready());
-            problem.map_or_else(|| "the bridge is being set up".to_owned(), |problem| problem.message)
-        })
-    }
-
-    /// Checks whether pods can be attached now. Unreachable peers and a split cluster do not fail the check, because a
-    /// failure takes this node out of service, and it may be the last usable one. Nor does a bridge that is still being
-    /// set up, because the attach call waits for it.
-    pub(crate) fn takes_pods(&self, with_addresses: bool) -> Result<(), ApiError> {
-        if let Some(problem) = self.attach_problems(with_addresses).find(Problem::is_error) {
-            return Err(ApiError::not_now(format!("{}; {}", problem.message, problem.remedy)));
-        }
-        if with_addresses && self.allocator.is_none() {
-            return Err(ApiError::not_now("address allocation is off (--range none)"));
-        }
-        Ok(())
-    }
-
-    /// Returns the part of the list of problems that keeps containers from being attached.
-    fn attach_problems(&self, with_addresses: bool) -> impl Iterator<Item = Problem> {
-        let lines = self.prerequisites().into_iter().chain(with_addresses.then(|| self.ipam_line()));
-        lines.filter_map(|line| line.problem().cloned())
     }
 
     /// Whether the DNS server is enabled and has not failed. It starts once the bridge is set up.
@@ -150,18 +119,22 @@ impl Overview<'_> {
     }
 
     /// Returns the addresses of the host itself on the bridge.
-    fn exposed(&self) -> Vec<String> {
-        self.settings.with_ipv6(&self.containers.host().exposed).iter().map(ToString::to_string).collect()
+    fn exposed(&self) -> Vec<ipnet::IpNet> {
+        self.settings.with_ipv6(&self.containers.host().exposed)
     }
 
     /// Returns every MAC address in the container network, with the peer that owns it.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         let endpoints = self.network.all_endpoints().map(|(peer, mac, endpoint)| Endpoint {
             mac: mac.to_string(),
-            addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+            addresses: endpoint.addresses.iter().copied().collect(),
             peer: peer.to_string(),
             nickname: self.network.nickname(peer),
             names: names::published(&self.network.mesh, peer, mac),
+            out_of_rotation: self
+                .names
+                .get(peer, mac)
+                .and_then(|listed| listed.out_of_rotation(peer, self.network)),
         });
         endpoints.collect()
     }
@@ -204,7 +177,7 @@ impl Overview<'_> {
         Ipam {
             state,
             reason,
-            range: self.settings.range.map(|range| range.to_string()),
+            range: self.settings.range,
             owned: status.owned,
             used: status.used,
             owners,

@@ -99,6 +99,8 @@ pub(crate) struct VipController {
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
     has_policies: bool,
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
+    /// The owner of each VIP, as it was last logged.
+    logged_owners: BTreeMap<IpAddr, PeerName>,
     listeners: BTreeSet<Listener>,
     /// When each elector is due.
     timers: Timers<IpAddr>,
@@ -119,6 +121,7 @@ impl VipController {
             failure: None,
             has_policies: false,
             electors: BTreeMap::new(),
+            logged_owners: BTreeMap::new(),
             listeners: BTreeSet::new(),
             timers: Timers::default(),
             outdated: Outdated::default(),

@@ -13,7 +13,7 @@ use weft_tests::chaos::{self, Check, Cluster, Interface, Setup};
 use weft_tests::{Founding, deadline, scenario};
 
 /// A policy that no client has applied.
-const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: stray}, spec: {podSelector: {}, ingress: [{}]}}";
+const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: red}, spec: {podSelector: {matchExpressions: [{key: stray, operator: DoesNotExist}]}, ingress: [{}]}}";
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
@@ -79,7 +79,7 @@ fn every_check_detects_its_sabotage() -> Result<()> {
         detects(cluster, Check::Kept, "lacks the VIP", || weft(1, &["egress", "--remove", "nobody"]))?;
         let file = fabric.home().join("stray.yaml");
         std::fs::write(&file, POLICY)?;
-        let apply = ["policy", "apply", "--name", "red", &file.to_string_lossy()];
+        let apply = ["policy", "apply", &file.to_string_lossy()];
         detects(cluster, Check::Policies, "stray", || weft(3, &apply))?;
         detects(cluster, Check::Alive, "is disconnected", || pod.ip("addr flush dev eth0"))?;
 

@@ -56,9 +56,9 @@ impl Counters {
         self.0.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, value)| value).sum()
     }
 
-    /// The frames that were dropped for a reason, which is spelt as in the rule's comment.
+    /// The frames that were dropped for the reason with this code.
     pub fn dropped(&self, reason: &str) -> f64 {
-        self.sum(&format!("weft_dropped_frames_total{{reason=\"{}\"}}", reason.replace(' ', "-")))
+        self.sum(&format!("weft_dropped_frames_total{{reason=\"{reason}\"}}"))
     }
 
     /// The samples that have increased since `before`, with their deltas.

@@ -82,17 +82,16 @@ pub fn wait_ended(host: &Host, code: Code) -> Result<()> {
     .map(drop)
 }
 
-/// Waits for a problem on `host`, runs the commands of its remedy, and waits until the problem has ended. The commands
-/// may also name the `others`.
+/// Waits for a problem on `host`, runs the commands of its remedy, and waits until the problem has ended.
 ///
 /// # Errors
 /// If the remedy has no command, a command fails, or the problem stays.
-pub fn follow_remedy(host: &Host, others: &[&Host], code: Code) -> Result<Problem> {
+pub fn follow_remedy(host: &Host, code: Code) -> Result<Problem> {
     let problem = wait_problem(host, code)?;
     ensure!(!problem.remedy.commands.is_empty(), "no command: {problem:?}");
     for command in &problem.remedy.commands {
-        let named = others.iter().chain([&host]).find(|one| one.name() == command.host);
-        run(named.with_context(|| format!("unknown host in {command:?}"))?, &command.argv)?;
+        ensure!(command.host == host.name(), "a command for another host: {command:?}");
+        run(host, &command.argv)?;
     }
     wait_ended(host, code)?;
     Ok(problem)

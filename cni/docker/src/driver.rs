@@ -13,7 +13,7 @@
 use std::ops::DerefMut;
 use std::time::Duration;
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
@@ -107,7 +107,7 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
         ));
     }
     let status = status(system, COMMAND_TIMEOUT)?;
-    let range = status.ipam.range.and_then(|range| range.parse::<Ipv4Net>().ok());
+    let range = status.ipam.range;
     let range = range.ok_or("IPAM is disabled on this router (--range none)")?;
     if request.subnet.is_empty() && !status.exposed.is_empty() {
         // The host has an address in the IPAM range, and therefore a route to it. Without `--subnet`, Docker before
@@ -212,8 +212,10 @@ fn create_endpoint(request: &CreateEndpoint, system: &impl System) -> Answer {
         Ok(attached) => {
             // Docker already knows the IPv4 address. Report only the IPv6 address, which the router derives from the
             // IPv4 address if an IPv6 prefix is configured.
-            let six = attached.addresses.into_iter().find(|address| address.contains(':'));
-            Ok(json!({"Interface": {"AddressIPv6": six.unwrap_or_default()}}))
+            let six = attached.addresses.into_iter().find(|address| address.addr().is_ipv6());
+            Ok(
+                json!({"Interface": {"AddressIPv6": six.map(|address| address.to_string()).unwrap_or_default()}}),
+            )
         }
         Err(error) => {
             let undone = detach(&request.endpoint, system);

@@ -213,7 +213,7 @@ impl Container {
         let own = [qualified.as_deref(), hostname, Some(self.name.trim_start_matches('/'))];
         let others = connection.aliases.iter().chain(&connection.dns_names).flatten().map(String::as_str);
         let others = short_id.into_iter().chain(others);
-        Some(RuntimeNames::new(own.into_iter().flatten(), others, self.group().as_deref()))
+        Some(RuntimeNames::new(own.into_iter().flatten(), others, self.namespace().as_deref()))
     }
 
     /// Returns the name of the network of the endpoint `of`, as in [`Self::names`], if that is a DNS name.
@@ -274,7 +274,7 @@ impl Container {
     }
 
     /// Returns the container's Compose project. A project name that is not a DNS label is replaced by its FNV-1a hash.
-    fn group(&self) -> Option<String> {
+    fn namespace(&self) -> Option<String> {
         let project = self.config.labels.as_ref()?.get(PROJECT)?;
         let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
         let hashed = || format!("project-{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, step));
@@ -295,7 +295,7 @@ mod tests {
             netns: netns.into(),
             interface: "eth0".into(),
             mac: "02:42:0a:20:00:01".into(),
-            addresses: vec!["10.32.0.1/12".into()],
+            addresses: vec!["10.32.0.1/12".parse().unwrap()],
             state: AttachmentState::Ok,
             spoof_check: true,
             default_route: false,

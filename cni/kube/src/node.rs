@@ -101,7 +101,7 @@ impl Settings {
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
         let (site, peers) = (json!(self.site(here)), json!(self.targets(name, here, nodes)));
-        format!("resume = true\nsite = {site}\ngateway = {}\npeers = {peers}\n", here.gateway)
+        format!("site = {site}\ngateway = {}\npeers = {peers}\n", here.gateway)
     }
 }
 
@@ -139,8 +139,7 @@ mod tests {
         let others = ["host9", "quic://far"].map(str::to_owned).to_vec();
         let settings = Settings { port: 6783, site: "paris".to_owned(), others };
         let file = |name: &str| settings.file(name, &nodes[name], &nodes);
-        let gateway = r#"resume = true
-site = "paris"
+        let gateway = r#"site = "paris"
 gateway = true
 peers = ["10.0.0.2:6783","quic://192.0.2.4:6783","host9","quic://far"]
 "#;

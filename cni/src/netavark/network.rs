@@ -48,9 +48,10 @@ impl Network {
         subnet.map_or_else(|| address.to_owned(), |(_, length)| format!("{address}/{length}"))
     }
 
-    /// The group of the containers' names.
-    pub(super) fn group(&self) -> Option<&str> {
-        self.option("group")
+    /// The namespace of the containers' names.
+    pub(super) fn namespace(&self) -> Option<&str> {
+        // Podman cannot edit a stored network. Ignoring its `group` would take its containers out of their policies.
+        self.option("namespace").or_else(|| self.option("group"))
     }
 
     /// The containers' MTU in bytes; `None` for that of the router.
@@ -77,15 +78,17 @@ pub(super) fn create(input: &[u8]) -> Result<Value, Error> {
         }
     }
     let options = network.options.get_or_insert_default();
-    if let Some(key) = options.keys().find(|key| !["group", "mtu"].contains(&key.as_str())) {
-        return Err(Error::configuration(format!("remove --opt {key}: Weft has only group and mtu")));
+    if let Some(key) = options.keys().find(|key| !["namespace", "mtu"].contains(&key.as_str())) {
+        return Err(Error::configuration(format!("remove --opt {key}: Weft has only namespace and mtu")));
     }
     // `setup` gets no labels, so the project is stored as an option.
     if let Some(project) = stored["labels"][PROJECT].as_str() {
-        options.entry("group".to_owned()).or_insert_with(|| project.to_owned());
+        options.entry("namespace".to_owned()).or_insert_with(|| project.to_owned());
     }
-    if let Some(group) = network.group().filter(|group| container_name(group).is_none()) {
-        return Err(Error::configuration(format!("the group {group:?} is not a DNS label: set --opt group")));
+    if let Some(namespace) = network.namespace().filter(|namespace| container_name(namespace).is_none()) {
+        return Err(Error::configuration(format!(
+            "the namespace {namespace:?} is not a DNS label: set --opt namespace"
+        )));
     }
     network.mtu()?;
     stored["options"] = json!(network.options);

@@ -129,7 +129,10 @@ fn cni_route(route: &Route) -> CniRoute {
 
 /// Builds the result: the three interfaces, and the pod's addresses and routes.
 fn result(call: &CniCall, attached: CniAttached) -> CniResult {
-    let ips = attached.addresses.iter().map(|address| ip(address, &attached)).collect();
+    let ips = attached.with_gateways().map(|(address, gateway)| {
+        Ip::new(address.to_string(), gateway.map(|gateway| gateway.to_string()), Some(POD_INTERFACE))
+    });
+    let ips = ips.collect();
     let route = |CniRoute { dst, gw }| Route { dst, gw, ..Route::default() };
     let interfaces = vec![
         Interface::on_host(attached.bridge, attached.bridge_mac),
@@ -147,12 +150,6 @@ fn result(call: &CniCall, attached: CniAttached) -> CniResult {
         routes: attached.routes.into_iter().map(route).collect(),
         dns: Dns::default(),
     }
-}
-
-/// Builds a result entry for a pod address, with the IPv4 or IPv6 gateway as appropriate.
-fn ip(address: &str, attached: &CniAttached) -> Ip {
-    let gateway = if address.contains(':') { &attached.gateway6 } else { &attached.gateway };
-    Ip::new(address.to_owned(), gateway.clone(), Some(POD_INTERFACE))
 }
 
 /// Merges the delegated IPAM plugin's result (`given`) with the router's (`ours`). IPv6 addresses and routes come from

@@ -108,9 +108,9 @@ fn attached() -> Response {
 /// The same pod in a cluster with IPv6 addresses.
 fn attached_twice() -> Response {
     let mut attached = only_ipv4();
-    attached.addresses.push("fd00:32::a20:5/108".into());
-    attached.gateway6 = Some("fd00:32::a20:1".into());
-    attached.routes.push(CniRoute { dst: "::/0".into(), gw: attached.gateway6.clone() });
+    attached.addresses.push("fd00:32::a20:5/108".parse().unwrap());
+    attached.gateway6 = Some("fd00:32::a20:1".parse().unwrap());
+    attached.routes.push(CniRoute { dst: "::/0".into(), gw: Some("fd00:32::a20:1".into()) });
     Response::CniAttached(Box::new(attached))
 }
 
@@ -122,8 +122,8 @@ fn only_ipv4() -> CniAttached {
         host_mac: "02:58:0a:20:00:05".into(),
         mac: "0a:58:0a:20:00:05".into(),
         mtu: 1450,
-        addresses: vec!["10.32.0.5/12".into()],
-        gateway: Some("10.32.0.1".into()),
+        addresses: vec!["10.32.0.5/12".parse().unwrap()],
+        gateway: Some("10.32.0.1".parse().unwrap()),
         gateway6: None,
         routes: vec![CniRoute { dst: "0.0.0.0/0".into(), gw: Some("10.32.0.1".into()) }],
     }

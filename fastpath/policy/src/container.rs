@@ -1,6 +1,6 @@
 //! Containers outside Kubernetes, as pods in namespaces.
 //!
-//! A container's group is its namespace. Containers without a group are in the namespace `default`, which is stored as
+//! Containers that were given no namespace are in the namespace `default`, which is stored as
 //! the empty string, so that its policies are shown by their bare names.
 
 use std::collections::BTreeSet;
@@ -9,26 +9,26 @@ use std::net::IpAddr;
 use crate::label::{ContainerLabels, named_port};
 use crate::object::{Object, Objects, Pod, labels};
 
-/// The namespace of the containers that have no group, and of the policies that name none.
+/// The namespace of the containers and the policies that name none.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
-/// The label that holds the name of a namespace. A group has no other.
+/// The label that holds the name of a namespace. Outside Kubernetes it has no other.
 pub(crate) const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// The longest name of a namespace, in bytes.
 const NAMESPACE_LIMIT: usize = 63;
 
-/// Returns the value of [`Pod::namespace`] or [`Object::namespace`] for a group.
-pub fn namespace_of(group: Option<&str>) -> &str {
-    group.filter(|group| *group != DEFAULT_NAMESPACE).unwrap_or_default()
+/// Returns the value of [`Pod::namespace`] or [`Object::namespace`] for a namespace.
+pub fn namespace_of(namespace: Option<&str>) -> &str {
+    namespace.filter(|namespace| *namespace != DEFAULT_NAMESPACE).unwrap_or_default()
 }
 
 /// The inverse of [`namespace_of`]: the name by which users know a namespace.
-pub(crate) fn namespace_name(namespace: &str) -> &str {
+pub fn namespace_name(namespace: &str) -> &str {
     if namespace.is_empty() { DEFAULT_NAMESPACE } else { namespace }
 }
 
-/// Whether a group can have this name. Unlike Kubernetes, this allows underscores, because Compose projects have them.
+/// Whether a namespace can have this name. Unlike Kubernetes, this allows underscores, because Compose projects have them.
 pub fn is_namespace(name: &str) -> bool {
     let is_allowed = |one: char| one.is_ascii_lowercase() || one.is_ascii_digit() || "-_".contains(one);
     let fits = (1..=NAMESPACE_LIMIT).contains(&name.len()) && name.chars().all(is_allowed);
@@ -39,7 +39,7 @@ impl Pod {
     /// Describes a container. It has the `built_in` labels besides its `own`, which may also name its ports.
     pub fn container<'a>(
         name: String,
-        group: Option<&str>,
+        namespace: Option<&str>,
         built_in: impl IntoIterator<Item = (&'a str, &'a str)>,
         own: &'a ContainerLabels,
         addresses: BTreeSet<IpAddr>,
@@ -49,22 +49,22 @@ impl Pod {
         // container from the policies that select its real name.
         let own = own.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let labels = labels(own.chain(built_in));
-        Self { namespace: namespace_of(group).to_owned(), name, labels, addresses, ports }
+        Self { namespace: namespace_of(namespace).to_owned(), name, labels, addresses, ports }
     }
 
-    /// Returns a placeholder that no policy for containers selects, because no group has the name of its namespace.
+    /// Returns a placeholder that no policy for containers selects, because its namespace has an invalid name.
     pub fn unselectable(name: String, addresses: BTreeSet<IpAddr>) -> Self {
         Self { namespace: "(none)".to_owned(), name, addresses, ..Self::default() }
     }
 }
 
 impl Objects {
-    /// Combines containers and their policies. Each group becomes a namespace.
+    /// Combines containers and their policies.
     pub fn of_containers(pods: Vec<Pod>, policies: Vec<Object>) -> Self {
-        let groups = pods.iter().map(|pod| pod.namespace.as_str()).filter(|name| is_namespace(name));
-        let groups: BTreeSet<&str> = groups.chain([""]).collect();
+        let names = pods.iter().map(|pod| pod.namespace.as_str()).filter(|name| is_namespace(name));
+        let names: BTreeSet<&str> = names.chain([""]).collect();
         let namespace = |name: &str| (name.to_owned(), labels([(NAMESPACE_LABEL, namespace_name(name))]));
-        let namespaces = groups.into_iter().map(namespace).collect();
+        let namespaces = names.into_iter().map(namespace).collect();
         Self { pods, nodes: Vec::new(), namespaces, policies }
     }
 }

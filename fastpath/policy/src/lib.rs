@@ -78,7 +78,7 @@ mod unmatched;
 
 pub use addresses::{AddressMap, Owner};
 pub use blocks::{Block, ranges};
-pub use container::{is_namespace, namespace_of};
+pub use container::{is_namespace, namespace_name, namespace_of};
 pub use cost::fit_into_kernel;
 pub use describe::describe;
 pub use evaluate::{Connection, Denial};

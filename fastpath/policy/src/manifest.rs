@@ -5,9 +5,9 @@ mod spec;
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::container::{DEFAULT_NAMESPACE, is_namespace, namespace_of};
+use crate::container::{DEFAULT_NAMESPACE, is_namespace, namespace_name, namespace_of};
 use crate::label;
 use crate::object::{Kind, Object};
 use field::{Field, Invalid};
@@ -63,6 +63,15 @@ impl Manifest {
             manifest.add(document, &format!("document {number}"), None, namespace)?;
         }
         Ok(manifest)
+    }
+
+    /// Returns the document from which [`Self::read`] and `kubectl apply` read these policies.
+    pub fn export(policies: &[Object]) -> Value {
+        let item = |policy: &Object| {
+            let metadata = json!({"name": policy.name, "namespace": namespace_name(&policy.namespace)});
+            json!({"apiVersion": API_VERSION, "kind": policy.kind, "metadata": metadata, "spec": policy.spec})
+        };
+        json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(policies.iter().map(item))})
     }
 
     /// Returns messages about the objects that are not applied.
@@ -173,7 +182,7 @@ fn read_metadata<'a>(metadata: &Field<'a>, given: Option<&str>) -> Result<(Strin
     let namespace = Some(field.text()?).filter(|own| !own.is_empty()).or(given).unwrap_or(DEFAULT_NAMESPACE);
     field.ensure(
         is_namespace(namespace),
-        "use the name of a group: at most 63 lowercase letters, digits, '-' and '_', without '-' at either end",
+        "use at most 63 lowercase letters, digits, '-' and '_', without '-' at either end",
     )?;
     field.ensure(
         given.is_none_or(|given| given == namespace),

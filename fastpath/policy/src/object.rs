@@ -30,7 +30,7 @@ pub struct Objects {
 /// A pod, or a container outside of Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pod {
-    /// The pod's namespace; empty for a container without a group.
+    /// The pod's namespace; empty for a container without a namespace.
     pub namespace: String,
     /// The pod's name, or the container's id.
     pub name: String,

@@ -39,7 +39,7 @@ impl<'a> Review<'a> {
         let selected = self.select("spec.podSelector", spec);
         let selector = selector(&spec["podSelector"]).unwrap_or_default();
         if self.policy.namespace.is_empty() && (selected.is_empty() || selector == Selector::default()) {
-            self.other_groups(&selector);
+            self.other_namespaces(&selector);
         }
         for (direction, end) in [("ingress", "from"), ("egress", "to")] {
             for (at, rule) in items(&spec[direction]).enumerate() {
@@ -88,19 +88,19 @@ impl<'a> Review<'a> {
         selected
     }
 
-    /// Notes the groups in which the policy would select containers, and which have no policy. Its author may expect a
+    /// Notes the namespaces in which the policy would select containers, and which have no policy. Its author may expect a
     /// policy without a namespace to apply everywhere.
-    fn other_groups(&mut self, selector: &Selector) {
+    fn other_namespaces(&mut self, selector: &Selector) {
         let Objects { pods, namespaces, policies, .. } = self.objects;
         let matching = pods.iter().filter(|pod| selector.selects(&pod.labels));
-        let groups: BTreeSet<&str> = matching.map(|pod| pod.namespace.as_str()).collect();
-        let is_open = |group: &&str| {
-            namespaces.contains_key(*group) && policies.iter().all(|one| one.namespace != *group)
+        let matched: BTreeSet<&str> = matching.map(|pod| pod.namespace.as_str()).collect();
+        let is_open = |namespace: &&str| {
+            namespaces.contains_key(*namespace) && policies.iter().all(|one| one.namespace != *namespace)
         };
-        let open: Vec<&str> = groups.into_iter().filter(is_open).collect();
+        let open: Vec<&str> = matched.into_iter().filter(is_open).collect();
         if !open.is_empty() {
             self.note(&format!(
-                "does not apply in the groups {}; pass --namespace for each",
+                "does not apply in the namespaces {}; pass --namespace for each",
                 open.join(", ")
             ));
         }

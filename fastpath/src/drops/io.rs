@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use weft_nftables::{Connection, Count, Element, Error};
 
-use super::{CHAINS, Dropped, SETS, Subject, mark_of};
+use super::{CHAINS, Dropped, SETS, Subject, mark_of, reason_of};
 
 /// The counters of one table at one time.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
-    /// The rules that have dropped a packet, by chain and reason.
+    /// The rules that have dropped a packet, by chain and comment.
     rules: BTreeMap<(String, String), Count>,
     elements: BTreeMap<Element, Count>,
 }
@@ -18,15 +18,16 @@ impl Reading {
     /// Reads the counters again, and adds their growth to `dropped`. After an error, both are unchanged.
     pub(crate) fn advance(&mut self, table: &Connection, dropped: &mut Dropped) -> Result<(), Error> {
         let next = Self::read(table)?;
-        for ((_, reason), more) in growth(&self.rules, &next.rules) {
-            *dropped.totals.entry(reason.clone()).or_default() += more;
+        for ((_, comment), more) in growth(&self.rules, &next.rules) {
+            *dropped.totals.entry(reason_of(comment)).or_default() += more;
         }
-        let reasons: BTreeMap<u32, &String> = next.rules.keys().map(|(_, why)| (mark_of(why), why)).collect();
+        let comments: BTreeMap<u32, &String> =
+            next.rules.keys().map(|(_, why)| (mark_of(why), why)).collect();
         for (element, more) in growth(&self.elements, &next.elements) {
             if let Some((subject, mark)) = subject_and_mark(element)
-                && let Some(&reason) = reasons.get(&mark)
+                && let Some(&comment) = comments.get(&mark)
             {
-                *dropped.by_subject.entry((subject, reason.clone())).or_default() += more;
+                *dropped.by_subject.entry((subject, reason_of(comment))).or_default() += more;
             }
         }
         *self = next;

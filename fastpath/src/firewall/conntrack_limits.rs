@@ -30,9 +30,10 @@ use weft_nftables::builder::{Hook, IpVersion, goto, is, rule, within};
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Limit, Meta, Set, Table, TableChange, TableId,
 };
+use weft_problem::DropReason;
 use weft_problem::{Code, Command, Problem, Remedy};
 
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
 
 const WHAT: &str = "conntrack limits";
@@ -113,10 +114,10 @@ impl ConntrackLimits {
             let sender = |condition| [version.only(), vec![version.source(), condition]].concat();
             rules.push(
                 Blame::Source
-                    .drop(reason::NEW_CONNECTIONS, sender(Expression::OverRate(rate.clone(), limit))),
+                    .drop(DropReason::ConnectionRateLimit, sender(Expression::OverRate(rate.clone(), limit))),
             );
             rules.push(Blame::Source.drop(
-                reason::OPEN_CONNECTIONS,
+                DropReason::ConnectionLimit,
                 sender(Expression::OverConnections(open.clone(), self.open())),
             ));
             sets.insert(rate, Set::dynamic(key, TIME_WAIT.into(), ADDRESSES));

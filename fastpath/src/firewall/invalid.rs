@@ -26,11 +26,12 @@
 //! the subnet's resets are dropped instead.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, drop, inside, is, is_protocol, take};
+use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_protocol, take};
 use weft_nftables::{CtKey, Expression, Family, Header, Meta, Rule, Table, TableChange, TableId, state};
+use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
-use crate::drops::{Blame, with_counters};
+use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BRIDGE_BITS, BridgeName, marks_of, table_name};
 use crate::nat::Protocol;
 use crate::nat::rules::is_ours;
@@ -38,9 +39,6 @@ use crate::vip::egress::is_not_ours;
 use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";
-/// The drop reasons, which `weft status` shows.
-const RESET: &str = "TCP reset for an invalid packet";
-const UNTRANSLATED: &str = "invalid packet that NAT cannot translate";
 
 /// The offset of the flags in the TCP header, and the flag RST.
 const FLAGS: u32 = 13;
@@ -77,23 +75,27 @@ fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
 
     let mut rules = vec![
         accept("valid", vec![Expression::Ct(CtKey::State), masked(state::INVALID), is(&[0; 4])]),
-        drop(RESET, [reset(), vec![Expression::SourceType, Expression::this_host()]].concat()),
+        drop(
+            DropReason::InvalidReset,
+            [reset(), vec![Expression::SourceType, Expression::this_host()]].concat(),
+        ),
     ];
     rules.extend(routed.iter().map(|net| {
-        Blame::Destination.drop(RESET, [reset(), inbound(), has(IpVersion::source, *net)].concat())
+        Blame::Destination
+            .drop(DropReason::InvalidReset, [reset(), inbound(), has(IpVersion::source, *net)].concat())
     }));
     rules.extend([
-        Blame::Source.drop(UNTRANSLATED, [egress(), is_not_ours(Meta::GroupIn)].concat()),
+        Blame::Source.drop(DropReason::InvalidUntranslated, [egress(), is_not_ours(Meta::GroupIn)].concat()),
         accept("stays in the overlay", is_ours(Meta::GroupOut)),
-        Blame::Source.drop(UNTRANSLATED, egress()),
+        Blame::Source.drop(DropReason::InvalidUntranslated, egress()),
     ]);
     rules.extend(routed.iter().map(|net| accept("to a routed subnet", has(IpVersion::destination, *net))));
     for masquerade in host.masquerade.iter().chain(&host.masquerade6).filter(|one| one.outward) {
         for range in [&masquerade.range].into_iter().chain(&masquerade.earlier) {
-            rules.push(
-                Blame::Source
-                    .drop(UNTRANSLATED, [is_ours(Meta::GroupIn), has(IpVersion::source, *range)].concat()),
-            );
+            rules.push(Blame::Source.drop(
+                DropReason::InvalidUntranslated,
+                [is_ours(Meta::GroupIn), has(IpVersion::source, *range)].concat(),
+            ));
         }
     }
     rules

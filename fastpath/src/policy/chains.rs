@@ -8,7 +8,7 @@
 //!   ip saddr . ip daddr @itself-4 return                      a container always reaches itself
 //!   ip saddr @group-<hash>-4 tcp dport 80 return              a rule that accepts
 //!   ip saddr @blocks-<hash>-4 return                          the same for address blocks
-//!   counter goto deny-ingress-4-to                            isolated by …
+//!   counter goto deny-ingress-4-to                            policy-isolated …
 //! }
 //! ```
 //!
@@ -25,11 +25,11 @@ use std::net::IpAddr;
 use weft_nftables::builder::{IpVersion, goto, rule};
 use weft_nftables::{Expression, Rule, Table};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
+use weft_problem::DropReason;
 
 use super::conditions::{Encoder, SetMembers, add_addresses, hash};
 use super::{End, Isolated, Member, PacketKind, add_chain, denied};
 use crate::drops;
-use crate::drops::reason::{DENIED_BY, ISOLATED_BY};
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers that need more rules
 /// share one chain per namespace.
@@ -130,7 +130,7 @@ impl<'a> Chains<'a> {
         for one in policy.rules(direction).unwrap_or_default() {
             let verdict = match one.action {
                 Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
-                Action::Deny => deny(&format!("{DENIED_BY} {}", policy.name), direction, kind),
+                Action::Deny => deny(DropReason::PolicyDenied, &policy.name, direction, kind),
                 Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),
             };
             for conditions in self.conditions.encode(one, direction, kind) {
@@ -148,7 +148,7 @@ impl<'a> Chains<'a> {
             policy.rules(direction).unwrap_or_default().iter().any(|one| one.action != Action::Accept)
         };
         let Some(policy) = self.each(selection).find(restricts) else { return Vec::new() };
-        let verdict = deny(&format!("{DENIED_BY} {}", policy.name), direction, kind);
+        let verdict = deny(DropReason::PolicyDenied, &policy.name, direction, kind);
         let with_verdict =
             |conditions| rule(&verdict.comment, [conditions, verdict.expressions.to_vec()].concat());
         self.conditions.link_local(kind).into_iter().map(with_verdict).collect()
@@ -158,7 +158,7 @@ impl<'a> Chains<'a> {
     fn isolated_by(&self, selection: &[usize], direction: Direction, kind: PacketKind) -> Rule {
         let names: Vec<&str> =
             self.each(selection).take(COMMENT_LIMIT).map(|policy| policy.name.as_str()).collect();
-        deny(&format!("{ISOLATED_BY} {}", names.join(", ")), direction, kind)
+        deny(DropReason::PolicyIsolated, &names.join(", "), direction, kind)
     }
 
     /// Adds a chain for each kind of packet, and returns their common base name.
@@ -252,8 +252,8 @@ impl<'a> Chains<'a> {
 }
 
 /// Returns a rule that counts packets and jumps to the chain that drops them.
-fn deny(why: &str, direction: Direction, kind: PacketKind) -> Rule {
-    let why = shortened(why);
+fn deny(reason: DropReason, policies: &str, direction: Direction, kind: PacketKind) -> Rule {
+    let why = shortened(&format!("{reason} {policies}"));
     rule(&why, [drops::count_and_mark(&why), vec![goto(&denied::chain(direction, kind))]].concat())
 }
 

@@ -41,9 +41,9 @@ use std::net::IpAddr;
 use weft_nftables::builder::{Hook, IpVersion, accept, is, link, network, within};
 use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
 use weft_policy::Direction;
+use weft_problem::DropReason;
 
 use super::{Isolated, icmp};
-use crate::drops::reason::{self, LINK_LOCAL_MULTICAST, LONG_ARP, NOT_PLAIN};
 use crate::drops::{Blame, with_counters};
 use crate::names::BridgeName;
 
@@ -109,23 +109,23 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
     // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
     let long_arp = || [of_type(ARP), vec![network(PADDED_ARP, 1), Expression::AtLeast(vec![0])]].concat();
     vec![
-        Blame::InputPort.drop(NOT_PLAIN, [not_plain(), from_sender()].concat()),
+        Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
         accept("uplink", [vec![port(), is(&bridge.uplinks())], of_type(IPV4)].concat()),
         accept("to its address", [of_type(IPV4), vec![port(), beside(16, 4), within("own-4")]].concat()),
         accept("to its address", [of_type(IPV6), vec![port(), beside(24, 16), within("own-6")]].concat()),
         neighbour_discovery(),
         Blame::InputPort.drop(
-            LINK_LOCAL_MULTICAST,
+            DropReason::PolicyLinkLocal,
             [of_type(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
         ),
-        Blame::InputPort.drop(LONG_ARP, [long_arp(), from_sender()].concat()),
+        Blame::InputPort.drop(DropReason::PolicyLongArp, [long_arp(), from_sender()].concat()),
         accept("not isolated", vec![port(), Expression::NotIn(PORTS.to_owned())]),
-        Blame::OutputPort.drop(LONG_ARP, long_arp()),
+        Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),
         Blame::OutputPort
-            .drop(LINK_LOCAL_MULTICAST, [of_type(IPV6), icmp::is_to_link_local_group()].concat()),
-        Blame::OutputPort.drop(reason::FLOOD_TO_ISOLATED, of_type(IPV4)),
-        Blame::OutputPort.drop(reason::FLOOD_TO_ISOLATED, of_type(IPV6)),
-        Blame::OutputPort.drop(NOT_PLAIN, not_plain()),
+            .drop(DropReason::PolicyLinkLocal, [of_type(IPV6), icmp::is_to_link_local_group()].concat()),
+        Blame::OutputPort.drop(DropReason::PolicyBroadcast, of_type(IPV4)),
+        Blame::OutputPort.drop(DropReason::PolicyBroadcast, of_type(IPV6)),
+        Blame::OutputPort.drop(DropReason::PolicyNotIp, not_plain()),
     ]
 }
 
@@ -143,7 +143,7 @@ fn prerouting() -> Vec<Rule> {
         ),
         accept("neighbour discovery", of_type(ARP)),
         neighbour_discovery(),
-        Blame::InputPort.drop(reason::UNKNOWN_SOURCE, Vec::new()),
+        Blame::InputPort.drop(DropReason::PolicyUnknownSource, Vec::new()),
     ]
 }
 

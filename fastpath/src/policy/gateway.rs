@@ -19,10 +19,10 @@ use std::net::IpAddr;
 
 use weft_nftables::builder::{Hook, IpVersion, accept};
 use weft_nftables::{Element, Expression, Family, Meta, Set, Table, TableChange, TableId};
+use weft_problem::DropReason;
 
 use super::secondary::GATEWAY_BRIDGE;
 use super::{Grant, icmp};
-use crate::drops::reason::NO_PERMIT;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
 
@@ -79,7 +79,9 @@ fn table(addresses: &BTreeSet<IpAddr>) -> Table {
             IpVersion::V6.restrict(accept("neighbour discovery", icmp::is_neighbour_discovery())),
         ];
         rules.extend(IpVersion::ALL.map(|ip| {
-            ip.restrict(blame.drop(NO_PERMIT, vec![address(ip), Expression::NotIn(ip.name(PERMITS))]))
+            ip.restrict(
+                blame.drop(DropReason::PolicyPending, vec![address(ip), Expression::NotIn(ip.name(PERMITS))]),
+            )
         }));
         rules
     };

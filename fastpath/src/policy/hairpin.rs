@@ -15,9 +15,10 @@
 
 use weft_nftables::builder::{IpVersion, is, is_dnat, rule, within};
 use weft_nftables::{CtKey, Expression, Rule, Table};
+use weft_problem::DropReason;
 
 use super::add_chain;
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 
 const HAIRPIN: &str = "hairpin";
 
@@ -38,7 +39,7 @@ pub(super) fn add_to(table: &mut Table) {
     let rules = vec![
         rule("through a service", [is_dnat(), vec![Expression::Return]].concat()),
         rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), Expression::Return]),
-        Blame::Source.drop(reason::TO_ITSELF, Vec::new()),
+        Blame::Source.drop(DropReason::PolicyHairpin, Vec::new()),
     ];
     add_chain(table, HAIRPIN, rules);
 }

@@ -22,9 +22,10 @@ use weft_nftables::builder::{
 };
 use weft_nftables::{Element, Expression, Key, Meta, Rule, Set, Table};
 use weft_policy::Protocol;
+use weft_problem::DropReason;
 
 use super::{EVALUATE, Isolated, PRIORITY, evaluate_client};
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 
 const SECONDARY: &str = "secondary";
 const DOCKER: &str = "docker";
@@ -64,7 +65,7 @@ pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> 
         }
     }
     let past_the_bridge = vec![Expression::Meta(Meta::InterfaceIn), within(OTHER_PORTS)];
-    let mut input = vec![Blame::InputPort.drop(reason::UNKNOWN_SOURCE, past_the_bridge)];
+    let mut input = vec![Blame::InputPort.drop(DropReason::PolicyUnknownSource, past_the_bridge)];
     input.extend(on_other_bridges(IpVersion::source));
     input.extend(name_servers.into_iter().flat_map(queries));
     input.extend(IpVersion::ALL.map(|ip| {

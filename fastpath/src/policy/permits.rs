@@ -38,9 +38,9 @@ use std::net::IpAddr;
 
 use weft_nftables::builder::{Hook, goto, is, link, rule, within};
 use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, TableChange, TableId};
+use weft_problem::DropReason;
 
 use super::add_chain;
-use crate::drops::reason::NO_PERMIT;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
 
@@ -110,7 +110,7 @@ impl Permits {
         let from = is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
             .map(|closed| rule("closed port", [closed, vec![goto(FROM_CLOSED)]].concat()));
         let to = is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
-            .map(|closed| Blame::OutputPort.drop(NO_PERMIT, closed));
+            .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
         table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.into()));
         table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.into()));
         let remember = vec![
@@ -120,8 +120,10 @@ impl Permits {
             Expression::ConcatPayload { at: 16, header: Header::Network, offset: ARP_TARGET, length: 4 },
             Expression::UpdateSet(ASKED.0.to_owned()),
         ];
-        let rules =
-            vec![rule("record the ARP request", remember), Blame::InputPort.drop(NO_PERMIT, Vec::new())];
+        let rules = vec![
+            rule("record the ARP request", remember),
+            Blame::InputPort.drop(DropReason::PolicyPending, Vec::new()),
+        ];
         add_chain(&mut table, FROM_CLOSED, rules);
         with_counters(table)
     }

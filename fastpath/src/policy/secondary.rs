@@ -19,9 +19,10 @@ use ipnet::IpNet;
 use weft_nftables::builder::{Hook, IpVersion, destination_port, inside, is, is_protocol, network, within};
 use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableId};
 use weft_policy::Protocol;
+use weft_problem::DropReason;
 
 use crate::MacAddr;
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
@@ -111,8 +112,7 @@ pub(crate) fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
     let from_container = vec![Expression::Meta(Meta::InterfaceIn), within(INTERFACES)];
     let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK);
     let mut rules = vec![
-        Blame::InputPort
-            .drop("loopback address from a container", [to_loopback, is_ipv4, from_container].concat()),
+        Blame::InputPort.drop(DropReason::LoopbackAddress, [to_loopback, is_ipv4, from_container].concat()),
     ];
     for (protocol, ports) in [(Protocol::Tcp, &filter.mesh_tcp), (Protocol::Udp, &filter.mesh_udp)] {
         for port in ports {
@@ -123,7 +123,7 @@ pub(crate) fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
                 within(INTERFACES),
             ];
             rules.push(
-                Blame::InputPort.drop(reason::MESH_PORT, [is_protocol(protocol.number()), fits].concat()),
+                Blame::InputPort.drop(DropReason::MeshPort, [is_protocol(protocol.number()), fits].concat()),
             );
         }
     }

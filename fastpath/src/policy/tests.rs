@@ -172,6 +172,6 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     assert_eq!(chain_of(1), chain_of(2));
     // A shared chain drops only packets to the containers that it was built for.
     let last = chain_of(3).rules.last().unwrap();
-    assert_eq!(&*last.comment, "isolated by all");
+    assert_eq!(&*last.comment, "policy-isolated all");
     assert!(!last.expressions.iter().any(|one| matches!(one, Expression::In(_))), "{last:?}");
 }

@@ -31,16 +31,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, drop, inside, is, is_dnat, is_protocol, link, octets, outside, rule, suppress,
-    take, within,
+    Hook, IpVersion, accept, inside, is, is_dnat, is_protocol, link, octets, outside, rule, suppress, take,
+    within,
 };
 use weft_nftables::{
     CtKey, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table, TableChange, TableId,
 };
+use weft_problem::DropReason;
 
 use super::ingress::name_for;
 use super::{DesiredVips, Egress};
 use crate::MacAddr;
+use crate::drops::drop;
 use crate::names::{BRIDGE_BITS, BridgeName, GROUP, marks_of, route_marks_of, stable_hash, table_name};
 use crate::nat::rules::is_ours;
 
@@ -101,7 +103,7 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             let unmarked = [lacks(marks_of(bridge)), lacks(route_marks_of(bridge))].concat();
             let stranger =
                 [from_another_host(), unmarked, version.only(), inside(version.source(), egress.range)];
-            forward.push(drop("from an unknown remote container", stranger.concat()));
+            forward.push(drop(DropReason::UnknownEgressClient, stranger.concat()));
         }
         let key = if version == IpVersion::V4 { Key::Ipv4 } else { Key::Ipv6 };
         table.sets.insert(set, Set::new(key, egress.clients.keys().copied().map(Element::Address).collect()));

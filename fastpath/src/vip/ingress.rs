@@ -30,13 +30,15 @@
 use std::net::{IpAddr, SocketAddr};
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, octets, rule, within,
+    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
 };
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
 };
+use weft_problem::DropReason;
 
 use super::{Backend, DesiredVips};
+use crate::drops::drop;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Protocol;
 use crate::nat::rules::{is_ours, postrouting, set_label};
@@ -99,7 +101,7 @@ fn persistent(vips: &DesiredVips) -> Table {
     // Accept replies: when this host connects to a VIP that it owns, the replies are addressed to the VIP as well.
     let mut closed = vec![accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])])];
     closed.extend(vips.open.iter().map(|(port, protocol)| accept("a service", is_for(*port, *protocol))));
-    closed.push(drop("nothing is published at this port", Vec::new()));
+    closed.push(drop(DropReason::PortNotPublished, Vec::new()));
     table.chains.insert("closed".to_owned(), Chain { base: None, rules: closed });
     table.chains.entry("prerouting".to_owned()).or_default().rules.extend(input.clone());
     table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
@@ -144,7 +146,7 @@ fn round_robin(backends: &[Backend]) -> Vec<Rule> {
         rules.push(rule("to a container", parts));
     }
     rules.reverse();
-    rules.push(drop("no backend for this name", Vec::new()));
+    rules.push(drop(DropReason::NoBackend, Vec::new()));
     rules
 }
 

@@ -131,7 +131,7 @@ fn ipv6(from: &str, next: u8, content: &[u8], behind: bool) -> Vec<u8> {
 
 /// The attacker's link-local address.
 const LINK: &str = "fe80::858:aff:fe20:1";
-const NEIGHBOUR: &str = "spoofed neighbour discovery";
+const NEIGHBOUR: &str = "spoofed-ndp";
 
 /// A neighbour solicitation (135) or advertisement (136) about an address, with an option for each MAC address.
 fn neighbour(kind: u8, target: &str, macs: &[[u8; 6]]) -> Vec<u8> {
@@ -164,29 +164,29 @@ fn honest() -> Vec<(&'static str, Vec<u8>)> {
 /// Returns frames that a container may not send, each with its drop reason.
 fn attacks() -> Vec<(&'static str, Vec<u8>)> {
     vec![
-        ("spoofed MAC address", udp4(VICTIM, ME, YOU, (5000, 5000), 0)),
-        ("spoofed MAC address", arp(VICTIM, ARP_FORM, (OWN, ME), 1)),
-        ("spoofed IPv4 address", udp4(OWN, YOU, ME, (5000, 5000), 0)),
-        ("spoofed IPv4 address", udp4(OWN, [0; 4], [255; 4], (68, 67), 0)),
-        ("rogue DHCP server", udp4(OWN, ME, [255; 4], (67, 68), 0)),
-        ("rogue DHCP server", udp4(OWN, ME, [255; 4], (4000, 68), 1)),
-        ("spoofed ARP", arp(OWN, ARP_FORM, (OWN, YOU), 2)),
-        ("spoofed ARP", arp(OWN, ARP_FORM, (VICTIM, ME), 2)),
-        ("spoofed ARP", arp(OWN, ARP_FORM, (VICTIM, [0; 4]), 1)),
-        ("spoofed ARP", arp(OWN, [0, 6, 8, 0, 6, 4], (OWN, ME), 1)),
-        ("neither IP nor ARP", ethernet(BROADCAST, OWN, 0x88b5, b"a probe of weft")),
-        ("neither IP nor ARP", ethernet(BROADCAST, OWN, 0x8100, &[&[0, 5, 8, 0][..], &[0; 40]].concat())),
-        ("rogue router advertisement", ipv6(LINK, 58, &[134; 16], false)),
-        ("rogue router advertisement", ipv6(LINK, 58, &[134; 16], true)),
-        ("rogue IGMP or MLD query", igmp_query()),
-        ("rogue IGMP or MLD query", ipv6(LINK, 58, &[130; 28], true)),
-        ("ICMP redirect", ipv6(LINK, 58, &[137; 40], false)),
-        ("rogue DHCPv6 server", ipv6(LINK, 17, &UDP6_TO_CLIENT, false)),
-        ("rogue DHCPv6 server", ipv6(LINK, 17, &UDP6_FROM_SERVER, false)),
-        ("spoofed IPv6 address", ipv6("fd00::2", 58, &[128; 24], false)),
-        ("spoofed IPv6 address", ipv6("fe80::1", 58, &[128; 24], false)),
-        ("spoofed IPv6 address", ipv6("::", 58, &[128; 24], false)),
-        ("spoofed IPv6 address", ipv6("::", 58, &neighbour(136, "fd00::1", &[OWN]), false)),
+        ("spoofed-mac", udp4(VICTIM, ME, YOU, (5000, 5000), 0)),
+        ("spoofed-mac", arp(VICTIM, ARP_FORM, (OWN, ME), 1)),
+        ("spoofed-ipv4", udp4(OWN, YOU, ME, (5000, 5000), 0)),
+        ("spoofed-ipv4", udp4(OWN, [0; 4], [255; 4], (68, 67), 0)),
+        ("rogue-dhcp", udp4(OWN, ME, [255; 4], (67, 68), 0)),
+        ("rogue-dhcp", udp4(OWN, ME, [255; 4], (4000, 68), 1)),
+        ("spoofed-arp", arp(OWN, ARP_FORM, (OWN, YOU), 2)),
+        ("spoofed-arp", arp(OWN, ARP_FORM, (VICTIM, ME), 2)),
+        ("spoofed-arp", arp(OWN, ARP_FORM, (VICTIM, [0; 4]), 1)),
+        ("spoofed-arp", arp(OWN, [0, 6, 8, 0, 6, 4], (OWN, ME), 1)),
+        ("not-ip", ethernet(BROADCAST, OWN, 0x88b5, b"a probe of weft")),
+        ("not-ip", ethernet(BROADCAST, OWN, 0x8100, &[&[0, 5, 8, 0][..], &[0; 40]].concat())),
+        ("rogue-router", ipv6(LINK, 58, &[134; 16], false)),
+        ("rogue-router", ipv6(LINK, 58, &[134; 16], true)),
+        ("rogue-querier", igmp_query()),
+        ("rogue-querier", ipv6(LINK, 58, &[130; 28], true)),
+        ("icmp-redirect", ipv6(LINK, 58, &[137; 40], false)),
+        ("rogue-dhcpv6", ipv6(LINK, 17, &UDP6_TO_CLIENT, false)),
+        ("rogue-dhcpv6", ipv6(LINK, 17, &UDP6_FROM_SERVER, false)),
+        ("spoofed-ipv6", ipv6("fd00::2", 58, &[128; 24], false)),
+        ("spoofed-ipv6", ipv6("fe80::1", 58, &[128; 24], false)),
+        ("spoofed-ipv6", ipv6("::", 58, &[128; 24], false)),
+        ("spoofed-ipv6", ipv6("::", 58, &neighbour(136, "fd00::1", &[OWN]), false)),
         (NEIGHBOUR, ipv6("fd00::1", 58, &neighbour(136, "fd00::2", &[OWN]), false)),
         (NEIGHBOUR, ipv6("fd00::1", 58, &neighbour(136, "fd00::2", &[OWN]), true)),
         (NEIGHBOUR, ipv6("fd00::1", 58, &neighbour(136, "fd00::1", &[VICTIM]), false)),
@@ -265,7 +265,7 @@ fn a_frame_that_no_bridge_passes_on_does_not_take_over_another_mac() {
     for frame in frames.iter().cycle().take(6) {
         assert_eq!(attacked(frame), Some(host_veth("c2")), "with a spoof check: {frame:02x?}");
     }
-    assert_eq!(world.dropped()["spoofed MAC address"], 3);
+    assert_eq!(world.dropped()["spoofed-mac"], 3);
 }
 
 #[test]
@@ -300,15 +300,15 @@ fn the_shortcut_lets_nothing_through_that_the_other_rules_drop() {
         let before = world.dropped().get(why).copied().unwrap_or_default();
         assert!(!world.passes(&frame, NEVER) && world.dropped()[why] > before, "{why}");
     };
-    is_dropped(frame(VICTIM, OWN, [10, 32, 0, 9], (5000, 5000)), "spoofed IPv4 address");
-    is_dropped(frame(VICTIM, [0x0a, 0x58, 10, 32, 0, 9], ME, (5000, 5000)), "spoofed MAC address");
-    is_dropped(frame(VICTIM, OWN, ME, (67, 5000)), "rogue DHCP server");
-    is_dropped(frame(DEVICE, OWN, ME, (5000, 5000)), "to the MAC address of a VXLAN device");
+    is_dropped(frame(VICTIM, OWN, [10, 32, 0, 9], (5000, 5000)), "spoofed-ipv4");
+    is_dropped(frame(VICTIM, [0x0a, 0x58, 10, 32, 0, 9], ME, (5000, 5000)), "spoofed-mac");
+    is_dropped(frame(VICTIM, OWN, ME, (67, 5000)), "rogue-dhcp");
+    is_dropped(frame(DEVICE, OWN, ME, (5000, 5000)), "to-vxlan-mac");
     rules
         .spoof_checks
         .insert(host_veth("c1"), SpoofCheck { mac: MacAddr::new(DEVICE), ..spoof_check(1, &[]) });
     converge(&world.host, &rules);
-    is_dropped(frame(VICTIM, DEVICE, ME, (5000, 5000)), "from the MAC address of a VXLAN device");
+    is_dropped(frame(VICTIM, DEVICE, ME, (5000, 5000)), "from-vxlan-mac");
 }
 
 #[test]

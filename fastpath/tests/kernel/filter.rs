@@ -94,8 +94,8 @@ const TABLE: &str = r#"table inet weft-weft {
 	}
 
 	chain container {
-		tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0xc96eb452 goto drop-by-saddr comment "container to a mesh port"
-		udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xc96eb452 goto drop-by-saddr comment "container to a mesh port"
+		tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0x7a378afc goto drop-by-saddr comment "mesh-port"
+		udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0x7a378afc goto drop-by-saddr comment "mesh-port"
 	}
 
 	chain disguised {
@@ -118,7 +118,7 @@ const TABLE: &str = r#"table inet weft-weft {
 	}
 
 	chain inbound {
-		counter packets 0 bytes 0 meta mark set 0x7e6b2b99 goto drop-by-daddr comment "inbound from outside --routed-subnets"
+		counter packets 0 bytes 0 meta mark set 0x8bcd3d72 goto drop-by-daddr comment "inbound-not-routed"
 	}
 
 	chain forward {
@@ -126,10 +126,10 @@ const TABLE: &str = r#"table inet weft-weft {
 		oifgroup 2003134068 iifname "weft" accept comment "between containers"
 		oifname "weft" goto inbound comment "into the bridge"
 		oifgroup 2003134068 accept comment "to another Weft bridge"
-		udp dport 6784 udp sport & 65024 == 512 ip saddr != @sources4 counter packets 0 bytes 0 drop comment "forwarded VXLAN from a non-peer"
-		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded VXLAN from a non-peer"
-		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
-		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0x6937c8ee goto drop-by-saddr comment "container to a mesh port of another host"
+		udp dport 6784 udp sport & 65024 == 512 ip saddr != @sources4 counter packets 0 bytes 0 drop comment "forwarded-vxlan"
+		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded-vxlan"
+		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
+		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
 		@th,64,32 0x8000000 goto disguised comment "like VXLAN"
 		ip6 nexthdr ip goto disguised comment "extension header"
 		ip6 nexthdr ipv6-route goto disguised comment "extension header"
@@ -140,13 +140,13 @@ const TABLE: &str = r#"table inet weft-weft {
 		type filter hook input priority raw; policy accept;
 		th sport & 65024 == 512 iifgroup != 2003134068 ip daddr 192.0.2.1 ip ttl & 224 != 0 ip saddr @sources4 accept comment "from a peer"
 		iifgroup 2003134068 goto container comment "from a container"
-		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not from a peer"
+		th dport 6784 meta l4proto udp counter packets 0 bytes 0 drop comment "not-from-peer"
 	}
 
 	chain prerouting {
 		type filter hook prerouting priority raw; policy accept;
-		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x87ac3180 goto drop-by-saddr comment "loopback address from a container"
-		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x87ac3180 goto drop-by-saddr comment "loopback address from a container"
+		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
+		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
 	}
 }
 "#;
@@ -258,7 +258,7 @@ fn external_changes_are_reverted_and_foreign_tables_are_left_alone() {
             assert_eq!(read_filter(&fastpath).table, Some(filter().table()), "{command}");
             assert_eq!(nft("list tables").contains("theirs"), theirs, "{command}");
         }
-        nft(&format!("delete rule inet weft-weft input handle {}", handle("not from a peer")));
+        nft(&format!("delete rule inet weft-weft input handle {}", handle("not-from-peer")));
         assert_eq!(write_filter(&mut fastpath, Some(&filter())).len(), 1);
         assert_eq!(converge(Some(&filter())), []);
     });

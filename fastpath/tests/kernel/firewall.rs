@@ -30,7 +30,7 @@ impl From<TableState> for FilterState {
     fn from(state: TableState) -> Self {
         let mut dropped = Dropped::default();
         for ((_, why), count) in state.counts.iter().filter(|((_, why), _)| why != "total") {
-            let sum = if why == "not from a peer" { &mut dropped.vxlan } else { &mut dropped.mesh };
+            let sum = if why == "not-from-peer" { &mut dropped.vxlan } else { &mut dropped.mesh };
             *sum = sum.plus(*count);
         }
         Self { table: state.table, dropped }
@@ -79,7 +79,8 @@ pub(crate) fn plan_removal(fastpath: &Fastpath) -> Vec<String> {
 
 /// Returns how many frames our rules have dropped, by reason.
 pub(crate) fn dropped_at_ports(host: &Namespace) -> BTreeMap<String, u64> {
-    host.block_on(|| async { fastpath().firewall.newly_dropped().totals })
+    let totals = host.block_on(|| async { fastpath().firewall.newly_dropped().totals });
+    totals.into_iter().map(|(reason, frames)| (reason.to_string(), frames)).collect()
 }
 
 /// Makes the namespace of the calling thread forward IPv4.

@@ -59,7 +59,7 @@ fn an_arp_storm_is_rate_limited_and_unicast_is_not() {
     let broadcast = arp_request(own, [10, 32, 0, 1], [10, 32, 0, 200]);
     let arrived = arrive(&containers, std::iter::repeat_n(broadcast.clone(), 1000));
     assert!((90..=150).contains(&arrived), "{arrived} of 1,000 broadcasts");
-    assert!(dropped(&mesh, "too many ARP or NDP requests") >= 850);
+    assert!(dropped(&mesh, "arp-limit") >= 850);
     let mut unicast = broadcast;
     unicast[..6].copy_from_slice(&MacAddr::from_ip([10, 32, 0, 2].into()).octets());
     assert_eq!(arrive(&containers, std::iter::repeat_n(unicast, 200)), 200);
@@ -74,7 +74,7 @@ fn the_number_of_source_macs_of_a_port_is_limited() {
     };
     let arrived = arrive(&containers, (0..1000).map(frame));
     assert!((18..=21).contains(&arrived), "frames from {arrived} addresses");
-    assert!(dropped(&mesh, "too many MAC addresses") >= 970);
+    assert!(dropped(&mesh, "mac-limit") >= 970);
     let learned = mesh.hosts[0].block_on(|| async { fastpath().entries.learned().await.unwrap() });
     assert!(learned.len() <= 22, "{learned:?}");
     assert_eq!(arrive(&containers, std::iter::repeat_n(frame(0), 100)), 100, "a known address goes on");
@@ -97,6 +97,6 @@ fn no_container_sends_from_or_to_the_address_of_a_vxlan_device() {
         prober.send(device(2), 1450, ProbeDatapath::Vxlan);
         assert_eq!(timeout(SOON, prober.recv()).await.expect("an answer"), ProbeEvent::Reply(device(2)));
     });
-    assert_eq!(dropped(&mesh, "to the MAC address of a VXLAN device"), 1);
-    assert_eq!(dropped(&mesh, "from the MAC address of a VXLAN device"), 1);
+    assert_eq!(dropped(&mesh, "to-vxlan-mac"), 1);
+    assert_eq!(dropped(&mesh, "from-vxlan-mac"), 1);
 }

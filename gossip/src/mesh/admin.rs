@@ -154,6 +154,9 @@ impl Mesh {
             self.decide(|mesh, ledger| Vec::from_iter(mesh.authorization_of(*peer, ledger, now)));
             self.membership.hash() != before
         });
+        for peer in &pending {
+            tracing::debug!(%peer, "peer authorized");
+        }
         pending
     }
 

@@ -137,6 +137,7 @@ impl Mesh {
         {
             return Err(Refusal::Token(TokenRefusal::Used { by: first.nickname.clone() }));
         }
+        tracing::debug!(peer = %who.name(), ?admission, "peer admitted");
         Ok(())
     }
 
@@ -237,6 +238,7 @@ impl Mesh {
             match verdict {
                 Ok(_) => self.restore(peer, now),
                 Err(Refusal::Revoked(_)) => {
+                    tracing::debug!(%peer, "peer revoked");
                     let last_known = self.last_known(peer);
                     self.directory.forget(peer);
                     self.forget_peer(peer, last_known, now);
@@ -260,6 +262,7 @@ impl Mesh {
 
     fn restore(&mut self, peer: PeerName, now: Instant) {
         if self.directory.restore(peer) {
+            tracing::debug!(%peer, "peer admitted again");
             self.reachability.mark(peer);
             self.outputs.push_back(Output::RecordChanged { peer });
             self.seek_session(peer, true, now);

@@ -11,7 +11,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "body", rename_all = "snake_case")]
 pub enum Response {
-    /// Success, with optional human-readable messages.
+    /// Success, with optional messages for people. A client shows them, and never parses them.
     Done(Vec<String>),
     /// Addresses with their prefix lengths.
     Addresses(Vec<String>),
@@ -31,12 +31,19 @@ pub enum Response {
     Endpoints(Vec<Endpoint>),
     /// All network policies.
     Policies(Vec<PolicyView>),
-    /// The content of one policy set.
-    PolicySet {
-        /// The IDs of its cluster entries.
-        entries: std::collections::BTreeSet<String>,
-        /// The policies of a named set, as they were applied.
-        policies: Vec<weft_policy::Object>,
+    /// The policies from `weft policy apply`.
+    AppliedPolicies {
+        /// Each policy by `NAMESPACE/NAME`; `None` if the router cannot read it.
+        policies: std::collections::BTreeMap<String, Option<weft_policy::Object>>,
+        /// Whether the router has enforced policies that no host has any more.
+        are_lost: bool,
+    },
+    /// The submitted cluster entries are in effect.
+    Written {
+        /// Whether the router had to write any of them.
+        changed: bool,
+        /// Hints for the user.
+        messages: Vec<String>,
     },
     /// Whether a connection is allowed.
     PolicyVerdict(PolicyVerdict),
@@ -53,6 +60,19 @@ pub enum Response {
         /// Whether an admin has authorized the router, so that it stays after the token has expired.
         authorized: bool,
     },
+    /// The router belongs to a cluster.
+    Founded(crate::Founded),
+    /// A peer was removed.
+    Removed {
+        /// The peer, and what became of it.
+        peer: crate::RemovedPeer,
+        /// The same for people, with what is left to do.
+        messages: Vec<String>,
+    },
+    /// The hosts that were authorized.
+    Authorized(Vec<crate::JoinedHost>),
+    /// A peer name.
+    PeerName(String),
     /// The result of a CNI `ADD`.
     CniAttached(Box<CniAttached>),
     /// The ids of the Docker containers that may not query every resolver, of those that a heartbeat has asked about.

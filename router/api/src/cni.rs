@@ -2,8 +2,10 @@
 //!
 //! Addresses, routes and MAC addresses are strings, as everywhere in this API; the router parses them.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::Request;
@@ -104,14 +106,24 @@ pub struct CniAttached {
     /// The MTU of the interface in the pod, in bytes.
     pub mtu: u32,
     /// The addresses with their prefix lengths.
-    pub addresses: Vec<String>,
+    pub addresses: Vec<IpNet>,
     /// The gateway, if there is one in the container network.
-    pub gateway: Option<String>,
+    pub gateway: Option<IpAddr>,
     /// The IPv6 gateway, if there is one.
     #[serde(default)]
-    pub gateway6: Option<String>,
+    pub gateway6: Option<IpAddr>,
     /// The requested routes with their gateways.
     pub routes: Vec<CniRoute>,
+}
+
+impl CniAttached {
+    /// Returns each address with the gateway of its IP version.
+    pub fn with_gateways(&self) -> impl Iterator<Item = (IpNet, Option<IpAddr>)> {
+        self.addresses.iter().map(|address| match address {
+            IpNet::V4(_) => (*address, self.gateway),
+            IpNet::V6(_) => (*address, self.gateway6),
+        })
+    }
 }
 
 /// A request to allocate a pod's address without connecting the pod (IPAM-only plugin). Idempotent for a given `name`.

@@ -21,6 +21,23 @@ pub struct Published {
     pub is_local: bool,
     /// The nickname of the host that currently owns the VIP.
     pub host: Option<String>,
+    /// The number of containers that can serve; `None` for a Kubernetes service, whose pods kube-proxy chooses.
+    #[serde(default)]
+    pub serving: Option<usize>,
+    /// The containers that have the backend's name, but get no new clients.
+    #[serde(default)]
+    pub out_of_rotation: Vec<IdleBackend>,
+}
+
+/// A backend of a VIP that is out of rotation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdleBackend {
+    /// The address of the container.
+    pub address: IpAddr,
+    /// The nickname of its host.
+    pub host: String,
+    /// Why it gets no new clients.
+    pub reason: crate::OutOfRotation,
 }
 
 /// An egress VIP: the source address (SNAT) for containers' traffic to external networks.
@@ -38,7 +55,7 @@ pub struct Egress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// The subnet, as `ADDRESS/LENGTH`.
-    pub subnet: String,
+    pub subnet: ipnet::IpNet,
     /// The nickname of the nearest host that announces it.
     pub host: String,
 }

@@ -63,29 +63,32 @@ pub use cni::{
 pub use docker::{DockerHeartbeat, IgnoredOption};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
-pub use lan::{Egress, FixedAddress, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips};
-pub use membership::{IssuedToken, JoinedHost, ListedToken, Role, Sensitive, TokenState};
+pub use lan::{
+    Egress, FixedAddress, IdleBackend, PodAddresses, PodEgress, Published, Route, ServiceAddress, Vips,
+};
+pub use membership::{
+    Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
+};
 pub use names::{
     DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
     container_name, default_name, dns_name, full_name, parse_full_name, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
-pub use policy::{
-    DEFAULT_POLICY_SET, DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies,
-};
-pub use reach::{Endpoint, Pong};
+pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies};
+pub use reach::{Endpoint, OutOfRotation, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
 pub use sibling::sibling_program;
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,
-    Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, Settlement, Status, ThisPeer, Transport,
+    Direction, Duplicate, Health, Ipam, IpamState, Owner, Peer, PeerProblem, Settlement, Status, ThisPeer,
+    Transport,
 };
 pub use sys::receive;
 pub use token::{Token, TokenError};
 pub use weft_policy::{ContainerLabels, selectable_labels};
 pub use weft_problem::{
-    Check, Code, Command, Diagnosis, Finding, Host, Installation, Problem, Remedy, Severity,
+    Check, Code, Command, Diagnosis, DropReason, Finding, Host, Installation, Problem, Remedy, Severity,
 };
 
 /// The path of the router's API socket, unless it is configured.

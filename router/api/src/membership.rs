@@ -86,3 +86,27 @@ pub struct JoinedHost {
     /// Its nickname when it joined.
     pub nickname: String,
 }
+
+/// The result of `weft found`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founded {
+    /// The ID of the cluster.
+    pub cluster_id: String,
+    /// The role of this host.
+    pub role: Role,
+    /// Whether the call has founded the cluster, or taken addresses that had no owner.
+    pub changed: bool,
+    /// The same for people.
+    pub messages: Vec<String>,
+}
+
+/// A host that `weft peer remove` has removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedPeer {
+    /// Its peer name.
+    pub name: String,
+    /// Its nickname.
+    pub nickname: String,
+    /// Whether it needs a new token to come back. Otherwise, only its addresses were reclaimed.
+    pub locked_out: bool,
+}

@@ -1,8 +1,8 @@
 //! Container names for DNS service discovery.
 //!
-//! A name belongs to a *group*: the container's Compose project or Kubernetes namespace, or the value of `--group`.
-//! The *full name* of `db` in the group `shop` is `db.shop`. Routers store and gossip only full names, so names in
-//! different groups never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
+//! A name belongs to a *namespace*: the container's Compose project or Kubernetes namespace, or the value of `--namespace`.
+//! The *full name* of `db` in the namespace `shop` is `db.shop`. Routers store and gossip only full names, so names in
+//! different namespaces never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -37,10 +37,10 @@ pub const NAMES_LIMIT: usize = 32;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Registration {
-    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the group. Reverse lookups prefer them, in this order. They may
+    /// At most [`Self::ALIAS_LIMIT`] DNS names, without the namespace. Reverse lookups prefer them, in this order. They may
     /// repeat the container's other names.
     pub aliases: Vec<String>,
-    /// The name of the runtime's network. The containers of one network resolve each other's names across groups.
+    /// The name of the runtime's network. The containers of one network resolve each other's names across namespaces.
     pub network: Option<String>,
     /// Whether the container should get new clients.
     pub health: Health,
@@ -69,11 +69,11 @@ impl RuntimeNames {
     /// The most characters of a malformed name that are kept.
     const SHOWN_LENGTH: usize = 100;
 
-    /// Divides the names of a container in `group`. Reverse lookups prefer its `own` names, in their order.
+    /// Divides the names of a container in `namespace`. Reverse lookups prefer its `own` names, in their order.
     pub fn new<'a>(
         own: impl IntoIterator<Item = &'a str>,
         others: impl IntoIterator<Item = &'a str>,
-        group: Option<&str>,
+        namespace: Option<&str>,
     ) -> Self {
         let own = own.into_iter().map(|name| (name, true));
         let mut names = Self::default();
@@ -83,7 +83,7 @@ impl RuntimeNames {
                 continue;
             };
             let name = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(&name);
-            let full = container_name(name).map(|name| full_name(&name, group));
+            let full = container_name(name).map(|name| full_name(&name, namespace));
             let full = full.filter(|full| names.full.len() < NAMES_LIMIT || names.full.contains(full));
             if (is_own || full.is_none()) && names.aliases.iter().all(|known| known != name) {
                 names.aliases.push(name.to_owned());
@@ -119,14 +119,14 @@ pub fn default_name(netns: &Path) -> Option<String> {
     container_name(name.to_str()?)
 }
 
-/// Returns the full name of a container: `NAME.GROUP`, or only `NAME` if it is in no group.
-pub fn full_name(name: &str, group: Option<&str>) -> String {
-    group.map_or_else(|| name.to_owned(), |group| format!("{name}.{group}"))
+/// Returns the full name of a container: `NAME.NAMESPACE`, or only `NAME` if it is in no namespace.
+pub fn full_name(name: &str, namespace: Option<&str>) -> String {
+    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{name}.{namespace}"))
 }
 
-/// Splits a full name into the name and its group.
+/// Splits a full name into the name and its namespace.
 pub fn split_name(full: &str) -> (&str, Option<&str>) {
-    full.split_once('.').map_or((full, None), |(name, group)| (name, Some(group)))
+    full.split_once('.').map_or((full, None), |(name, namespace)| (name, Some(namespace)))
 }
 
 /// Returns a full name in lowercase; `None` unless [`container_name`] accepts both its parts.

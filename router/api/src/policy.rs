@@ -5,9 +5,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use weft_policy::{Node, PodChanges, Policies};
 
-/// The name of the policy set that is used when the user does not specify one.
-pub const DEFAULT_POLICY_SET: &str = "default";
-
 /// The policies that `weft-kube` sends. Those of a later version reach the router too, so that it can report them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
@@ -48,8 +45,7 @@ pub struct PolicyUpdate {
 /// A network policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyView {
-    /// The name: `NAMESPACE/NAME`, or only `NAME` for the containers without a group. In a named set, `NAME` starts
-    /// with `SET:`.
+    /// The name: `NAMESPACE/NAME`, or only `NAME` in the namespace `default` outside Kubernetes.
     pub name: String,
     /// The policy's selector, as text.
     pub selects: String,
@@ -80,9 +76,9 @@ pub struct PolicyVerdict {
 /// How far the network policies are in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyStatus {
-    /// The hash of this router's policy sets, as 16 hex digits; `None` while it does not know them.
+    /// The hash of this router's applied policies, as 16 hex digits; `None` while it does not know them.
     pub hash: Option<String>,
-    /// The nicknames of the hosts whose kernels do not enforce these sets.
+    /// The nicknames of the hosts whose kernels do not enforce them.
     pub lagging: Vec<String>,
     /// The containers of this host whose traffic is dropped until their policies are known.
     pub closed: Vec<String>,

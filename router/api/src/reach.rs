@@ -1,5 +1,7 @@
 //! Responses for `weft ping` and `weft capture`: peer reachability, and the location of each address.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::Datapath;
@@ -23,7 +25,7 @@ pub struct Endpoint {
     /// The MAC address.
     pub mac: String,
     /// The IP addresses known to belong to this MAC address.
-    pub addresses: Vec<String>,
+    pub addresses: Vec<IpAddr>,
     /// The name of the peer that hosts the MAC address; for a local container, this router's name.
     pub peer: String,
     /// The nickname of the hosting peer.
@@ -31,4 +33,34 @@ pub struct Endpoint {
     /// The names of the container, [the best first](crate::best_name_first).
     #[serde(default)]
     pub names: Vec<String>,
+    /// Why the container is out of rotation in DNS and for VIPs; `None` if it serves.
+    #[serde(default)]
+    pub out_of_rotation: Option<OutOfRotation>,
+}
+
+/// Why a container gets no new clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum OutOfRotation {
+    /// Its health check has not passed yet.
+    Starting,
+    /// Its health check fails.
+    Unhealthy,
+    /// It is paused.
+    Paused,
+    /// It is being stopped.
+    Stopping,
+    /// Its router gives it no traffic, for example because its address is a duplicate.
+    Closed,
+    /// Its host is unreachable.
+    Unreachable,
+    /// A reason of a later version.
+    #[serde(other)]
+    Unknown,
+}
+
+impl std::fmt::Display for OutOfRotation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
 }

@@ -64,7 +64,7 @@ pub struct Metrics {
     pub detached: Vec<(u64, Attachment)>,
     /// The frames that network policies have dropped, by reason. [`Status::drops`] has all others.
     #[serde(default)]
-    pub policy_drops: BTreeMap<String, u64>,
+    pub policy_drops: BTreeMap<crate::DropReason, u64>,
     /// Each port of `weft publish`, with the number of reachable containers that can serve it.
     #[serde(default)]
     pub backends: Vec<(crate::Published, usize)>,

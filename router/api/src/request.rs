@@ -43,7 +43,7 @@ pub enum Request {
         peers: Vec<String>,
     },
     /// Inherit a peer's addresses. An admin also locks a member out; otherwise a majority of all routers must have lost
-    /// the peer. Answered with `Response::Done`, or `NotNow` without that majority.
+    /// the peer. Answered with `Response::Removed`, or `NotNow` without that majority.
     PeerRemove {
         /// The peer's name or nickname.
         name: String,
@@ -57,12 +57,12 @@ pub enum Request {
         /// The names of the peers to remove.
         names: Vec<String>,
     },
-    /// Resolve a nickname; answered with `Response::Done`, whose line is the peer name.
+    /// Resolve a nickname; answered with `Response::PeerName`.
     PeerResolve {
         /// The peer's name or nickname.
         name: String,
     },
-    /// Authorize the hosts that have joined with a valid token; answered with `Response::Done`.
+    /// Authorize the hosts that have joined with a valid token; answered with `Response::Authorized`.
     #[serde(deserialize_with = "no_fields")]
     PeerAuthorize,
     /// Issue a join token; answered with `Response::Token`.
@@ -94,7 +94,7 @@ pub enum Request {
         /// The request.
         request: Box<Self>,
     },
-    /// Sign and write cluster entries, all or none. Answered with `Response::Done` once they are in effect on this host.
+    /// Sign and write cluster entries, all or none. Answered with `Response::Written` once they are in effect on this host.
     SetClusterEntries {
         /// The encoded entries, in hex.
         entries: Vec<String>,
@@ -194,7 +194,7 @@ pub enum Request {
         cidr: Option<String>,
     },
     /// Found a cluster on this router unless it belongs to one, and make the router the owner of all addresses that
-    /// have none. Answered with `Response::Done`, or `NotNow` while a peer that may know the cluster does not answer.
+    /// have none. Answered with `Response::Founded`, or `NotNow` while a peer that may know the cluster does not answer.
     Found {
         /// Whether to proceed even if some peers do not answer.
         force: bool,
@@ -279,18 +279,16 @@ pub enum Request {
     /// The connections most recently denied by policy on any host; answered with `Response::Denied`.
     #[serde(deserialize_with = "no_fields")]
     PolicyDrops,
-    /// Wait a few seconds until every reachable host enforces this router's policy sets. Answered with
+    /// Wait a few seconds until every reachable host enforces this router's applied policies. Answered with
     /// `Response::Done`, with a line that names the hosts that do not.
     #[serde(deserialize_with = "no_fields")]
     PolicyVerify,
     /// All network policies; answered with `Response::Policies`.
     #[serde(deserialize_with = "no_fields")]
     PolicyShow,
-    /// The content of one policy set; answered with `Response::PolicySet`.
-    PolicySet {
-        /// The name of the set.
-        name: String,
-    },
+    /// The policies from `weft policy apply`; answered with `Response::AppliedPolicies`.
+    #[serde(deserialize_with = "no_fields")]
+    AppliedPolicies,
     /// Whether a connection is allowed; answered with `Response::PolicyVerdict`.
     PolicyTest {
         /// The source: a container's name or id, a pod's `NAMESPACE/NAME`, or an address.
@@ -344,7 +342,7 @@ pub struct Attach {
     pub netns_inode: u64,
     /// How long to wait for an address, in milliseconds.
     pub timeout_ms: u64,
-    /// The container's [full names](crate::full_name) for DNS, all in one group. If the list is empty, an existing
+    /// The container's [full names](crate::full_name) for DNS, all in one namespace. If the list is empty, an existing
     /// attachment keeps its names, and a new attachment of a namespace in `/run/netns` takes the namespace's name.
     #[serde(default)]
     pub names: Vec<String>,

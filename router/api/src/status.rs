@@ -1,11 +1,12 @@
 //! The output of `weft status -o json`. Scripts depend on the names, types and nullability of its fields.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 use weft_policy::ContainerLabels;
 
-use crate::{Egress, PodName, PolicyStatus, Problem, Published, Route};
+use crate::{DropReason, Egress, PodName, PolicyStatus, Problem, Published, Route};
 
 /// The status of a router and what it knows about the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,10 +34,10 @@ pub struct Status {
     pub attachments: Vec<Attachment>,
     /// The host's own addresses on the bridge.
     #[serde(default)]
-    pub exposed: Vec<String>,
+    pub exposed: Vec<IpNet>,
     /// The number of frames dropped since the start, by reason.
     #[serde(default)]
-    pub drops: BTreeMap<String, u64>,
+    pub drops: BTreeMap<DropReason, u64>,
     /// The name of the bridge that connects the containers of this host.
     #[serde(default)]
     pub bridge: String,
@@ -46,9 +47,12 @@ pub struct Status {
     /// What is wrong, causes first. `weft doctor` adds the results of its active checks.
     #[serde(default)]
     pub problems: Vec<Problem>,
+    /// The nicknames of the hosts, this one included, whose routers are starting and do not know their problems yet.
+    #[serde(default)]
+    pub starting: Vec<String>,
     /// The address of the DNS server for local containers; `None` if the router does not serve DNS.
     #[serde(default)]
-    pub dns: Option<String>,
+    pub dns: Option<Ipv4Addr>,
     /// The degraded links from this site to other sites. Routing avoids them where possible.
     #[serde(default)]
     pub bad_links: Vec<BadLink>,
@@ -78,7 +82,7 @@ pub struct ContainerDrops {
     /// The container's [name](Attachment::display_name), or the MAC address of a machine behind a container.
     pub container: String,
     /// The reason, which is also a key of [`Status::drops`].
-    pub reason: String,
+    pub reason: DropReason,
     /// The number of frames.
     pub frames: u64,
 }
@@ -205,6 +209,9 @@ pub struct Peer {
     pub role: crate::Role,
     /// The version of Weft that the peer runs.
     pub version: Option<String>,
+    /// The problems that the peer reports about its own host, errors first; empty while it is unreachable.
+    #[serde(default)]
+    pub problems: Vec<PeerProblem>,
     /// Whether this router currently has a path to the peer.
     pub reachable: bool,
     /// The number of hops on the path to the peer; 1 for a direct path.
@@ -255,6 +262,15 @@ pub struct Peer {
     pub last_contact_ms: Option<u64>,
 }
 
+/// A problem of another host. The status of that host has the message and the remedy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerProblem {
+    /// The name of a [`Code`](crate::Code), which may be one of a later version.
+    pub code: String,
+    /// How serious it is.
+    pub severity: crate::Severity,
+}
+
 /// The state of IP address management (IPAM).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipam {
@@ -263,7 +279,7 @@ pub struct Ipam {
     /// What IPAM is waiting for. In the `Split` state, instructions for resolving the split.
     pub reason: Option<String>,
     /// The range of all container addresses; `None` if IPAM is off.
-    pub range: Option<String>,
+    pub range: Option<Ipv4Net>,
     /// The number of addresses that this peer owns.
     pub owned: u64,
     /// The number of owned addresses that are allocated.
@@ -285,7 +301,7 @@ pub struct Ipam {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duplicate {
     /// The address.
-    pub address: String,
+    pub address: Ipv4Addr,
     /// The nickname of the peer that keeps the address.
     pub winner: String,
     /// The nickname of the peer that has lost it.
@@ -321,7 +337,7 @@ pub struct Attachment {
     /// The MAC address of the interface inside the namespace.
     pub mac: String,
     /// The attachment's IP addresses with their prefix lengths.
-    pub addresses: Vec<String>,
+    pub addresses: Vec<IpNet>,
     /// Whether the attachment may use its addresses, or has an address conflict.
     pub state: AttachmentState,
     /// The pod's Kubernetes name, if the attachment belongs to a pod.

@@ -111,6 +111,10 @@ pub(super) enum Command {
         /// Refresh every second
         #[arg(long, short)]
         watch: bool,
+        /// Wait until all hosts answer and none has an error; exit with 1 after this time [default: 60s]
+        #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true)]
+        #[arg(default_missing_value = "60s", conflicts_with = "watch")]
+        wait: Option<Timeout>,
     },
     /// Diagnose this host and the path to every peer
     Doctor {
@@ -277,7 +281,7 @@ pub(super) struct Capture {
     /// Only traffic to and from containers on this peer
     #[arg(long, value_name = "PEER")]
     pub peer: Option<String>,
-    /// Only traffic of this container (name, ID, namespace or IP address)
+    /// Only traffic of this container (name, ID, network namespace or IP address)
     #[arg(long, value_name = "CONTAINER")]
     pub container: Option<String>,
     /// Write a pcap file for Wireshark or tcpdump; '-' for stdout
@@ -325,25 +329,25 @@ pub(super) struct PeerRemove {
 
 #[derive(Debug, Group)]
 pub(super) struct Attach {
-    /// Attachment ID [default: derived from the namespace]
+    /// Attachment ID [default: derived from the network namespace]
     #[arg(long)]
     pub id: Option<Id>,
-    /// DNS name of the container; repeatable [default: the namespace's name]
+    /// DNS name of the container; repeatable [default: the network namespace's name]
     #[arg(long = "name", value_name = "NAME")]
     pub names: Vec<ContainerName>,
-    /// Group, which is the container's namespace in policies; other groups resolve it as NAME.GROUP.weft.internal
-    #[arg(long, value_name = "GROUP")]
-    pub group: Option<ContainerName>,
+    /// Namespace for names and policies; others resolve the container as NAME.NAMESPACE
+    #[arg(long, short, value_name = "NAMESPACE")]
+    pub namespace: Option<ContainerName>,
     /// Label that policies can select on; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<Label>,
     /// Static IP address instead of an allocated one; repeatable
     #[arg(long = "address", value_name = "CIDR")]
     pub addresses: Vec<AddressArgument>,
-    /// Interface name inside the namespace
+    /// Interface name inside the network namespace
     #[arg(long, value_name = "NAME", default_value = "eth0")]
     pub ifname: InterfaceName,
-    /// Do not set a default route in the namespace
+    /// Do not set a default route in the network namespace
     #[arg(long)]
     pub no_default_route: bool,
     /// Disable anti-spoofing, for a container that routes, bridges or serves DHCP
@@ -358,7 +362,7 @@ pub(super) struct Attach {
 
 #[derive(Debug, Group)]
 pub(super) struct Detach {
-    /// Attachment ID [default: derived from the namespace]
+    /// Attachment ID [default: derived from the network namespace]
     #[arg(long)]
     pub id: Option<Id>,
     /// Container name, or network namespace: a path, a name under /run/netns, or pid:N

@@ -15,13 +15,13 @@ use weft_router::containers::io::resolver::{self, ResolvConf};
 
 pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<ExitCode, CliError> {
     let netns = arguments.netns;
-    let namespace = Namespace::open(&netns).map_err(|error| with_hint(error, &netns))?;
-    let typed = NetnsArgument { netns, id: attachment_id(namespace.inode()) };
-    let group = arguments.group.map(String::from);
+    let opened = Namespace::open(&netns).map_err(|error| with_hint(error, &netns))?;
+    let typed = NetnsArgument { netns, id: attachment_id(opened.inode()) };
+    let namespace = arguments.namespace.map(String::from);
     let mut names: Vec<String> = arguments.names.into_iter().map(String::from).collect();
-    if names.is_empty() && group.is_some() {
-        // The group is part of the names, so it needs at least one.
-        names.push(default_name(namespace.path()).unwrap_or_else(|| typed.id.clone()));
+    if names.is_empty() && namespace.is_some() {
+        // The namespace is part of the names, so it needs at least one.
+        names.push(default_name(opened.path()).unwrap_or_else(|| typed.id.clone()));
     }
     let request = Request::Attach(weft_api::Attach {
         id: arguments.id.map(String::from),
@@ -29,14 +29,14 @@ pub(super) fn attach(context: &mut Context<'_>, arguments: Attach) -> Result<Exi
         ifname: arguments.ifname.to_string(),
         default_route: !arguments.no_default_route,
         no_spoof_check: arguments.no_spoof_check,
-        netns: namespace.path().display().to_string(),
-        netns_inode: namespace.inode(),
+        netns: opened.path().display().to_string(),
+        netns_inode: opened.inode(),
         timeout_ms: arguments.wait.timeout.as_millis(),
-        names: names.iter().map(|name| full_name(name, group.as_deref())).collect(),
+        names: names.iter().map(|name| full_name(name, namespace.as_deref())).collect(),
         labels: arguments.labels.into_iter().map(|label| (label.key, label.value)).collect(),
     });
-    let resolver = ResolvConf::of(namespace.path());
-    let descriptors = namespace.into_descriptors()?;
+    let resolver = ResolvConf::of(opened.path());
+    let descriptors = opened.into_descriptors()?;
     let response = context.client.call_with(&request, &descriptors).map_err(|error| typed.explain(error))?;
     if let Some(resolver) = resolver
         && status(context).is_some_and(|status| status.dns.is_some())
@@ -123,11 +123,7 @@ pub(super) fn detach(context: &mut Context<'_>, arguments: Detach) -> Result<Exi
         Err(error) => return Err(error.into()),
     };
     let request = Request::Detach { id, netns: path.display().to_string(), netns_inode };
-    let mut response = context.call(&request)?;
-    if let (Response::Done(lines), Some(inode)) = (&mut response, netns_inode) {
-        let made = attachment_id(inode);
-        lines.iter_mut().for_each(|line| *line = line.replace(&made, &typed));
-    }
+    let response = context.call(&request)?;
     let netns = path.display().to_string();
     let is_attached = |status: &Status| status.attachments.iter().any(|one| one.netns == netns);
     if let Some(resolver) = ResolvConf::of(&path).filter(ResolvConf::exists)

@@ -70,9 +70,9 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Capture) -> Result<Exit
 
 /// Returns the host veth of the container with this name, ID, namespace or IP address.
 fn port(status: &Status, name: &str) -> Result<String, CliError> {
-    let (below, with_length) = (format!("/{name}"), format!("{name}/"));
+    let below = format!("/{name}");
     let is_named = |one: &&Attachment| {
-        let has_address = one.addresses.iter().any(|address| address.starts_with(&with_length));
+        let has_address = one.addresses.iter().any(|address| name.parse() == Ok(address.addr()));
         let has_name = one.names.iter().any(|own| own == name);
         has_name || one.id == name || one.netns == name || one.netns.ends_with(&below) || has_address
     };

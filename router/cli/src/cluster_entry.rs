@@ -7,19 +7,22 @@ use weft_api::{Request, Response};
 use weft_gossip::{ClusterEntry, RecordEntry};
 
 use super::{Context, args::Signing, error::CliError};
+use crate::exit_code::ExitCode;
 
 /// A change that the router has accepted.
 pub(super) struct Submitted {
     entries: Vec<String>,
-    pub(super) messages: Vec<String>,
+    /// Whether the cluster had other values.
+    pub(super) changed: bool,
+    messages: Vec<String>,
 }
 
 impl Submitted {
-    /// Returns the router's messages. Fails if the change has meanwhile lost against a concurrent one, so call this
-    /// after any wait.
-    pub(super) fn verify(self, context: &Context<'_>) -> Result<Vec<String>, CliError> {
+    /// Prints `lines`, and then the router's messages. Fails if the change has meanwhile lost against a concurrent
+    /// one, so call this after any wait.
+    pub(super) fn finish(self, context: &mut Context<'_>, lines: Vec<String>) -> Result<ExitCode, CliError> {
         context.call(&Request::VerifyClusterEntries { entries: self.entries })?;
-        Ok(self.messages)
+        context.show(Response::Written { changed: self.changed, messages: [lines, self.messages].concat() })
     }
 }
 
@@ -32,11 +35,13 @@ pub(super) fn submit<F: RecordEntry>(
     let entries = values.iter().map(|(id, value)| ClusterEntry::new(id, value.as_ref()));
     let entries: Vec<String> = entries.map(|entry| hex::encode(entry.encode())).collect();
     let request = signing.read()?.wrap(Request::SetClusterEntries { entries: entries.clone() });
-    let Response::Done(messages) = context.call(&request)? else { return Err(CliError::Unexpected) };
-    Ok(Submitted { entries, messages })
+    let Response::Written { changed, messages } = context.call(&request)? else {
+        return Err(CliError::Unexpected);
+    };
+    Ok(Submitted { entries, changed, messages })
 }
 
-/// Waits briefly until all hosts enforce the router's policy sets. Returns a message that names those that do not.
+/// Waits briefly until all hosts enforce the router's applied policies. Returns a message that names those that do not.
 pub(super) fn lagging_hosts(context: &Context<'_>) -> Result<Vec<String>, CliError> {
     let Response::Done(lines) = context.call(&Request::PolicyVerify)? else {
         return Err(CliError::Unexpected);

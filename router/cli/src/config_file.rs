@@ -181,7 +181,6 @@ mod tests {
             mtu = 1400
             no-discovery = true
             no-dns = true
-            resume = true
             site = "west"
             gateway = true
             bridge = "br9"
@@ -198,7 +197,7 @@ mod tests {
         assert_eq!((found.router.port, found.router.vxlan_port), (7000, Some(4789)));
         assert_eq!((found.trusted_subnets.len(), found.peers.len()), (2, 2));
         assert_eq!(found.native_routing.map(|interface| interface.to_string()).as_deref(), Some("eth0"));
-        assert!(found.no_fastpath && found.no_sleeve && found.no_discovery && found.resume && found.gateway);
+        assert!(found.no_fastpath && found.no_sleeve && found.no_discovery && found.gateway);
         assert_eq!(
             (found.mtu.unwrap().get(), found.site.as_str(), found.log.as_str()),
             (1400, "west", "weft=debug")

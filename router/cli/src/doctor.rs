@@ -55,21 +55,20 @@ pub(super) fn run(
     if context.json {
         context.output.json(&diagnosis)?;
     } else {
-        context.output.text(&text(&diagnosis, &nickname))?;
+        context.output.text(&text(&diagnosis))?;
     }
     Ok(if diagnosis.problems.iter().any(|one| one.is_error()) { ExitCode::Failed } else { ExitCode::Done })
 }
 
-/// Formats one line per check, and then each problem with its remedy. `nickname` names this host.
-fn text(diagnosis: &Diagnosis, nickname: &str) -> String {
+/// Formats one line per check, and then each problem with its remedy.
+fn text(diagnosis: &Diagnosis) -> String {
     let mut table = Table::new(["", "CHECK", "RESULT"]);
     for check in &diagnosis.checks {
         let verdict = if check.skipped { "skipped" } else { "ok" };
         table.row([verdict.to_owned(), check.check.clone(), check.message.clone()]);
     }
     let checks = (!diagnosis.checks.is_empty()).then(|| table.render(&[]));
-    let problems =
-        (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems, nickname));
+    let problems = (!diagnosis.problems.is_empty()).then(|| crate::problems::text(&diagnosis.problems));
     checks.into_iter().chain(problems).collect::<Vec<_>>().join("\n")
 }
 

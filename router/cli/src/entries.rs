@@ -8,7 +8,7 @@ use weft_gossip::ClusterEntry;
 use weft_gossip::schema::Read;
 use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
-use weft_router::policy::entries::PolicySet;
+use weft_router::policy::entries::AppliedPolicy;
 use weft_router::routes::entries::RouteApproval;
 use weft_router::vip::entries::{Egress, Published};
 
@@ -99,10 +99,9 @@ fn fetch(context: &Context<'_>) -> Result<(Option<String>, Vec<Row>), CliError> 
 
 /// Summarizes the value of an entry; `None` if this version cannot read it.
 fn summary(entry: &ClusterEntry) -> Option<String> {
-    if let Some((_, Read::Present(PolicySet(json)))) = entry.read() {
-        let policies: Vec<weft_policy::Object> = serde_json::from_str(&json).ok()?;
-        let names: Vec<String> = policies.into_iter().map(|policy| policy.name).collect();
-        Some(names.join(", "))
+    if let Some((_, Read::Present(AppliedPolicy(json)))) = entry.read() {
+        let policy: weft_policy::Object = serde_json::from_str(&json).ok()?;
+        Some(policy.name)
     } else if let Some((_, Read::Present(Published { name, port, is_local }))) = entry.read() {
         Some(format!("{name}:{port}{}", crate::vip::local_mark(is_local)))
     } else if let Some((_, Read::Present(Egress(address)))) = entry.read() {
@@ -131,14 +130,14 @@ fn table<'a>(rows: impl ExactSizeIterator<Item = (&'a Row, &'static str)>) -> St
 mod tests {
     use super::*;
 
-    fn set(name: &str) -> ClusterEntry {
-        ClusterEntry::new(&name.to_owned(), Some(&PolicySet("[]".to_owned())))
+    fn policy(name: &str) -> ClusterEntry {
+        ClusterEntry::new(&name.to_owned(), Some(&AppliedPolicy("{}".to_owned())))
     }
 
     #[test]
     fn an_entry_is_selected_by_its_whole_name_or_its_kind() {
         let row = Row {
-            name: name(&set("web")),
+            name: name(&policy("web")),
             value: String::new(),
             author: String::new(),
             awaits_signature: false,

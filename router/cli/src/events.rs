@@ -9,7 +9,12 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use serde::Serialize;
 use weft_api::{Attachment, AttachmentState, DeniedConnection, Metrics, Peer, Request, Response, Status};
 
-use super::{Context, error::CliError, policy, table::printable};
+use super::{
+    Context,
+    error::CliError,
+    policy,
+    table::{printable, spaced},
+};
 use crate::exit_code::ExitCode;
 use weft_router::io::clock;
 
@@ -132,7 +137,7 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
         events.push(Event::new("router", &now.peer.nickname, "restarted"));
     }
     if before.ready != now.ready {
-        let text = if now.ready { "is ready" } else { "is not ready: cannot allocate addresses" };
+        let text = if now.ready { "is ready" } else { "is not ready: cannot attach containers" };
         events.push(Event::new("router", &now.peer.nickname, text));
     }
     let changed = pairs(&before.peers, &now.peers, |peer| (&peer.nickname, &peer.name));
@@ -158,18 +163,20 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
 
 /// Returns an event for each drop counter that has grown, with the containers that it concerns.
 fn drops(before: &Status, now: &Status) -> Vec<Event> {
-    let mut containers: BTreeMap<&String, Vec<&str>> = BTreeMap::new();
+    let mut containers: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for (before, now) in
         pairs(&before.container_drops, &now.container_drops, |one| (&one.container, &one.reason))
     {
         if let Some(grown) = now.filter(|_| before != now) {
-            containers.entry(&grown.reason).or_default().push(&grown.container);
+            containers.entry(grown.reason).or_default().push(&grown.container);
         }
     }
     let events = now.drops.iter().filter_map(|(reason, count)| {
         let more = count.saturating_sub(before.drops.get(reason).copied().unwrap_or_default());
         let whose = containers.get(reason).map(|names| format!(" of {}", printable(&names.join(", "))));
-        (more > 0).then(|| Event::new("drop", reason, format!("{more} frames{}", whose.unwrap_or_default())))
+        (more > 0).then(|| {
+            Event::new("drop", reason.as_str(), format!("{more} frames{}", whose.unwrap_or_default()))
+        })
     });
     events.collect()
 }
@@ -228,7 +235,7 @@ fn container(before: Option<&Attachment>, now: Option<&Attachment>) -> Option<St
     if before.is_some_and(|before| state(before) == state(now)) {
         return None;
     }
-    let addresses = now.addresses.join(" ");
+    let addresses = spaced(&now.addresses);
     Some(match now.state {
         AttachmentState::Ok => format!("is attached with {addresses}"),
         AttachmentState::Unknown => format!("has {addresses}, in a state that this version does not know"),
@@ -266,12 +273,12 @@ mod tests {
         now.peers[1].reachable = false;
         now.peers.remove(2);
         before.attachments.clear();
-        now.drops.insert("no_route".to_owned(), 12);
+        now.drops.insert(weft_api::DropReason::NoPath, 12);
         let expected = "peer host2 is reachable over sleeve (VXLAN does not get through)
 peer host5 is unreachable
 peer host6 has left
 container /run/netns/c1 is attached with 10.32.0.1/12
-drop no_route 2 frames";
+drop no-path 2 frames";
         assert_eq!(between(&before, &now), expected);
         assert_eq!(between(&now, &before).lines().last(), Some("container /run/netns/c1 was detached"));
     }

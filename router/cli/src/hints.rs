@@ -88,8 +88,10 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     (
         "policy",
         "rm del delete",
-        "`weft policy remove --policy NAME` removes one policy, and `weft policy remove` the whole set",
+        "`weft policy remove NAME` removes one policy, and `weft policy remove --all` every one",
     ),
+    ("policy", "dump save backup", "`weft policy export` prints the policies as YAML"),
+    ("apply", "--name", "a policy is identified by the namespace and name in its metadata"),
     ("peer", "revoke expel ban", "`weft peer remove HOST` on an admin locks a host out"),
     ("remove", "--silent", "use --unreachable"),
     ("token", "new create generate", "`weft token` alone prints a new token"),
@@ -109,6 +111,8 @@ const KNOWN_WORDS: &[(&str, &str, &str)] = &[
     ),
     ("launch", "--subnet", "use --range"),
     ("launch", "--hostname --name", "use --nickname"),
+    ("launch", "--resume", "leave it out: the targets from `weft peer add HOST` are always kept"),
+    ("attach", "--group", "use --namespace"),
     ("attach", "--ip", "use --address"),
 ];
 

@@ -161,7 +161,6 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         mtu: launch.mtu,
         dns: !launch.no_dns,
         discovery: !launch.no_discovery,
-        resume: launch.resume,
         managed: launch.managed,
         site: launch.site,
         gateway: launch.gateway,
@@ -271,7 +270,7 @@ mod tests {
         assert_eq!(config.ipv6, None);
         assert_eq!(config.init, Init::default());
         assert!(config.fastpath && config.sleeve && config.dns && config.discovery);
-        assert!(!config.resume && !config.gateway);
+        assert!(!config.gateway);
         assert_eq!((config.capture, config.cipher), (Capture::Auto, Cipher::Auto));
         assert_eq!((config.threads, config.mtu), (None, None));
         assert_eq!(config.site.as_str(), "default");
@@ -288,7 +287,7 @@ mod tests {
         let flags = "--nickname h --listen 10.0.0.1 --port 7000 --vxlan-port 4789 \
             --trusted-subnets 10.0.0.0/8,fd00::1/64 --range none --init consensus=3 --no-fastpath \
             --cipher aes-256-gcm \
-            --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --resume --site west --gateway --bridge br9 \
+            --capture pcap --threads 4 --mtu 1400 --no-dns --no-discovery --site west --gateway --bridge br9 \
             --state-dir /s --socket /x.sock --metrics none --log weft=debug --log-format json \
             host2 host2:6783 [fd00::2]:7000 quic://far";
         let config = parse(&flags.split_whitespace().collect::<Vec<_>>(), None).unwrap();
@@ -300,7 +299,7 @@ mod tests {
         assert!(!config.fastpath && !config.dns && !config.discovery);
         assert!(!parse(&["--no-sleeve"], None).unwrap().sleeve);
         assert!(parse(&["--no-sleeve", "--gateway"], None).is_err());
-        assert!(config.resume && config.gateway);
+        assert!(config.gateway);
         assert_eq!((config.capture, config.cipher), (Capture::Pcap, Cipher::Aes256Gcm));
         assert_eq!(config.describe()["cipher"], "aes-256-gcm");
         assert_eq!((config.threads.unwrap().get(), config.mtu.unwrap().get()), (4, 1400));

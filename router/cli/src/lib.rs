@@ -102,6 +102,22 @@ impl Context<'_> {
             Response::Addresses(addresses) if self.json => {
                 self.output.json(&serde_json::json!({ "addresses": addresses }))
             }
+            Response::Founded(founded) if self.json => self.output.json(&founded),
+            Response::Founded(founded) => self.output.lines(&founded.messages),
+            Response::Authorized(hosts) if self.json => {
+                self.output.json(&serde_json::json!({ "authorized": hosts }))
+            }
+            Response::Authorized(hosts) if hosts.is_empty() => {
+                self.output.text("nothing to do: no host waits for its authorization\n")
+            }
+            Response::Authorized(hosts) => {
+                let lines = hosts.iter().map(|host| format!("authorized {} ({})", host.nickname, host.name));
+                self.output.lines(&Vec::from_iter(lines))
+            }
+            Response::Written { changed, messages } if self.json => {
+                self.output.json(&serde_json::json!({ "changed": changed, "messages": messages }))
+            }
+            Response::Written { messages, .. } => self.output.lines(&messages),
             Response::Plan(lines) if self.json => self.output.json(&lines),
             Response::Plan(lines) if lines.is_empty() => {
                 self.output.text("nothing to change: the kernel matches the desired state\n")
@@ -116,13 +132,15 @@ impl Context<'_> {
             | Response::Pong(_)
             | Response::Endpoints(_)
             | Response::Policies(_)
-            | Response::PolicySet { .. }
+            | Response::AppliedPolicies { .. }
             | Response::PolicyVerdict(_)
             | Response::Denied(_)
             | Response::ClusterEntries(_)
             | Response::Token(_)
             | Response::Tokens(_)
             | Response::Joined { .. }
+            | Response::Removed { .. }
+            | Response::PeerName(_)
             | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),
         }?;
@@ -246,8 +264,11 @@ fn run(arguments: impl IntoIterator<Item = OsString>, output: &mut Output) -> Re
             let invocation = launch::Invocation { arguments, config_path: args.config, file: settings };
             launch::run(flags, context.socket, invocation)
         }
-        args::Command::Status { section, watch: true } => status::watch(&mut context, section),
-        args::Command::Status { section, watch: false } => status::run(&mut context, section),
+        args::Command::Status { section, wait: Some(limit), .. } => {
+            status::wait(&mut context, section, limit)
+        }
+        args::Command::Status { section, watch: true, .. } => status::watch(&mut context, section),
+        args::Command::Status { section, watch: false, .. } => status::run(&mut context, section),
         args::Command::Map { no_open } => map::run(&mut context, !no_open),
         args::Command::Report => report::run(&mut context),
         args::Command::Ping { to, count } => ping::run(&mut context, &to, count),

@@ -147,17 +147,21 @@ pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Resul
         return Err(ApiError::failed("no peer was removed: all peers of this site are reachable").into());
     }
     let mut lines = Vec::new();
+    let mut removed = Vec::new();
     // A later failure must not hide which hosts are locked out already.
     let result = names.into_iter().try_for_each(|name| {
-        if let Response::Done(done) =
-            context.call(&key_file.wrap(Request::PeerRemove { name, force: arguments.force }))?
-        {
-            lines.extend(done);
-        }
+        let request = key_file.wrap(Request::PeerRemove { name, force: arguments.force });
+        let Response::Removed { peer, messages } = context.call(&request)? else {
+            return Err(CliError::Unexpected);
+        };
+        removed.push(peer);
+        lines.extend(messages);
         Ok(())
     });
-    if !lines.is_empty() {
-        context.show(Response::Done(lines))?;
+    if !context.json {
+        context.output.lines(&lines)?;
+    } else if !removed.is_empty() {
+        context.output.json(&serde_json::json!({ "removed": removed, "messages": lines }))?;
     }
     result.map(|()| ExitCode::Done)
 }

@@ -90,17 +90,17 @@ fn named(context: &Context<'_>, name: &str) -> Result<Option<IpAddr>, CliError> 
     let Some(name) = parse_full_name(name) else { return Ok(None) };
     let endpoints = endpoints(context)?;
     let found = endpoints.iter().filter(|endpoint| endpoint.names.contains(&name));
-    let mut addresses = found.flat_map(|endpoint| &endpoint.addresses).filter_map(|text| text.parse().ok());
+    let mut addresses = found.flat_map(|endpoint| &endpoint.addresses).copied();
     if let Some(address) = addresses.find(IpAddr::is_ipv4) {
         return Ok(Some(address));
     }
     let names = endpoints.iter().flat_map(|endpoint| &endpoint.names).map(String::as_str);
-    let in_groups: BTreeSet<&str> =
+    let in_namespaces: BTreeSet<&str> =
         names.filter(|full| matches!(split_name(full), (own, Some(_)) if own == name)).collect();
-    if in_groups.is_empty() {
+    if in_namespaces.is_empty() {
         return Ok(None);
     }
-    let offered = printable(&Vec::from_iter(in_groups).join(" or "));
+    let offered = printable(&Vec::from_iter(in_namespaces).join(" or "));
     Err(ApiError::failed(format!("no peer or container is called {name}; did you mean {offered}?")).into())
 }
 
@@ -169,8 +169,7 @@ fn denial(client: &Client, from: &str, to: Ipv4Addr) -> Option<String> {
 }
 
 fn find(context: &Context<'_>, address: Ipv4Addr) -> Result<Endpoint, CliError> {
-    let found =
-        endpoints(context)?.into_iter().find(|endpoint| endpoint.addresses.contains(&address.to_string()));
+    let found = endpoints(context)?.into_iter().find(|endpoint| endpoint.addresses.contains(&address.into()));
     found.ok_or_else(|| ApiError::failed(format!("no container has the address {address}")).into())
 }
 

@@ -1,29 +1,40 @@
-//! `weft policy`: applies, lists and tests network policies.
+//! `weft policy`: applies, removes, exports, lists and tests network policies.
 
 mod file;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use weft_api::{DEFAULT_POLICY_SET, DeniedConnection, PolicyView, Request, Response};
-use weft_policy::{Manifest, Object};
+use weft_api::{DeniedConnection, PolicyView, Request, Response};
+use weft_policy::{Manifest, Object, namespace_name};
 
 use super::args::{PolicyCommand, Signing};
 use super::{Context, cluster_entry, error::CliError, table::Table};
 use crate::exit_code::ExitCode;
-use weft_router::policy::entries::PolicySet;
+use weft_router::policy::entries::AppliedPolicy;
 
 pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<ExitCode, CliError> {
     match command {
-        PolicyCommand::Apply { file, namespace, name, prune, signing, .. } => {
+        PolicyCommand::Apply { file, namespace, prune, signing, .. } => {
             let manifest = file::read(&file, namespace.map(String::from).as_deref())?;
-            let name = name.map(String::from);
-            // A set that is named is replaced as a whole, even if it is the default one.
-            let prunes = prune || name.is_some();
-            apply(context, name.as_deref().unwrap_or(DEFAULT_POLICY_SET), &manifest, prunes, &signing)
+            apply(context, &manifest, prune, &signing)
         }
-        PolicyCommand::Remove { name, set, policies, signing } => {
-            remove(context, &String::from(set.unwrap_or(name)), &policies, &signing)
+        PolicyCommand::Remove { names, all, namespace, signing } => {
+            let namespace = namespace.map(String::from);
+            let applied = Applied::fetch(context)?;
+            let change = match all {
+                true => applied.remove_all(namespace.as_deref()),
+                false => applied.remove(&names, namespace.as_deref())?,
+            };
+            submit(context, change, Vec::new(), &signing)
+        }
+        PolicyCommand::Export => {
+            let document = Manifest::export(&Applied::fetch(context)?.into_complete()?);
+            match context.json {
+                true => context.output.json(&document)?,
+                false => context.output.text(&file::to_yaml(&document)?)?,
+            }
+            Ok(ExitCode::Done)
         }
         PolicyCommand::Drops => {
             let refused = refused(context)?;
@@ -58,107 +69,101 @@ pub(super) fn run(context: &mut Context<'_>, command: PolicyCommand) -> Result<E
 }
 
 /// The new value of each cluster entry that a command changes, by ID; `None` deletes the entry.
-type Change = BTreeMap<String, Option<PolicySet>>;
+type Change = BTreeMap<String, Option<AppliedPolicy>>;
 
-/// Replaces a named set with the policies of a file. In the default set, each replaces the policy with its namespace
-/// and name, as with `kubectl apply`, and `prunes` deletes all others.
+/// The content of [`Response::AppliedPolicies`].
+struct Applied {
+    policies: BTreeMap<String, Option<Object>>,
+    are_lost: bool,
+}
+
+impl Applied {
+    fn fetch(context: &Context<'_>) -> Result<Self, CliError> {
+        let Response::AppliedPolicies { policies, are_lost } = context.call(&Request::AppliedPolicies)?
+        else {
+            return Err(CliError::Unexpected);
+        };
+        Ok(Self { policies, are_lost })
+    }
+
+    /// Returns the change that removes these policies. Fails if one does not exist.
+    fn remove(&self, names: &[String], namespace: Option<&str>) -> anyhow::Result<Change> {
+        let mut change = Change::new();
+        for name in names {
+            let (own, bare) = name.split_once('/').unwrap_or((namespace_name(namespace.unwrap_or("")), name));
+            anyhow::ensure!(
+                namespace.is_none_or(|given| given == own),
+                "{name} is not in the given --namespace"
+            );
+            let id = format!("{own}/{bare}");
+            anyhow::ensure!(
+                self.policies.contains_key(&id),
+                "there is no policy {id}, so nothing was removed; see `weft policy show`"
+            );
+            change.insert(id, None);
+        }
+        Ok(change)
+    }
+
+    /// Returns the change that removes all policies of a namespace, or of the cluster.
+    fn remove_all(&self, namespace: Option<&str>) -> Change {
+        if self.are_lost && namespace.is_none() {
+            return Change::from([(AppliedPolicy::NONE.to_owned(), None)]);
+        }
+        let prefix = namespace.map(|namespace| AppliedPolicy::id_of(namespace, "")).unwrap_or_default();
+        self.policies.keys().filter(|id| id.starts_with(&prefix)).map(|id| (id.clone(), None)).collect()
+    }
+
+    /// Returns all policies or an error, because a cluster that is restored from a part would be open.
+    fn into_complete(self) -> anyhow::Result<Vec<Object>> {
+        anyhow::ensure!(!self.are_lost, "this host has lost its policies; see `weft status`");
+        let readable = |(id, policy): (String, Option<Object>)| {
+            policy.with_context(|| format!("cannot read the policy {id}: upgrade Weft on this host"))
+        };
+        self.policies.into_iter().map(readable).collect()
+    }
+}
+
+/// Each policy of a file replaces the one with its namespace and name, as with `kubectl apply`.
 fn apply(
     context: &mut Context<'_>,
-    set: &str,
     manifest: &Manifest,
     prunes: bool,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let of_set = if set == DEFAULT_POLICY_SET { String::new() } else { format!(" in set {set}") };
-    let mut lines = vec![match manifest.policies.len() {
-        1 => format!("1 policy{of_set} applied to the cluster"),
-        more => format!("{more} policies{of_set} applied to the cluster"),
-    }];
-    lines.extend(manifest.notes());
     let mut change = Change::new();
-    if set == DEFAULT_POLICY_SET {
-        if prunes {
-            change.extend(current(context, set)?.0.into_iter().map(|id| (id, None)));
-        }
-        for policy in &manifest.policies {
-            change.insert(
-                PolicySet::id_of(&policy.namespace, &policy.name),
-                encode(std::slice::from_ref(policy))?,
-            );
-        }
-    } else {
-        change.insert(set.to_owned(), encode(&manifest.policies)?);
+    if prunes {
+        let applied = Applied::fetch(context)?;
+        let namespaces: BTreeSet<&str> = manifest.policies.iter().map(|policy| &*policy.namespace).collect();
+        change.extend(namespaces.into_iter().flat_map(|namespace| applied.remove_all(Some(namespace))));
     }
-    submit(context, change, lines, signing)
-}
-
-/// Removes the named policies from a set, or the whole set if none is named.
-fn remove(
-    context: &mut Context<'_>,
-    set: &str,
-    policies: &[String],
-    signing: &Signing,
-) -> Result<ExitCode, CliError> {
-    let is_default = set == DEFAULT_POLICY_SET;
-    let (mut ids, mut kept) = match (is_default, policies.is_empty()) {
-        (false, true) => (BTreeSet::new(), Vec::new()),
-        _ => current(context, set)?,
-    };
-    let mut change = Change::new();
-    let mut lines = Vec::new();
-    for policy in policies {
-        let id = id_of(policy);
-        let missing = || format!("set {set} has no policy {policy}; see `weft policy show`");
-        if is_default {
-            change.insert(ids.take(&id).with_context(missing)?, None);
-            lines.push(format!("deleted policy {policy}"));
-        } else {
-            let at = kept.iter().position(|one| PolicySet::id_of(&one.namespace, &one.name) == id);
-            kept.remove(at.with_context(missing)?);
-            change.insert(set.to_owned(), encode(&kept)?);
-        }
+    for policy in &manifest.policies {
+        change.insert(AppliedPolicy::id_of(&policy.namespace, &policy.name), Some(policy.into()));
     }
-    let is_empty = policies.is_empty() || if is_default { ids.is_empty() } else { kept.is_empty() };
-    if policies.is_empty() {
-        change.extend(ids.into_iter().chain([set.to_owned()]).map(|id| (id, None)));
-    }
-    lines.extend(is_empty.then(|| format!("policy set {set} is now empty")));
-    submit(context, change, lines, signing)
+    submit(context, change, manifest.notes(), signing)
 }
 
-/// Returns the ID that the policy `[NAMESPACE/]NAME` has in the default set.
-fn id_of(policy: &str) -> String {
-    let (namespace, name) = policy.split_once('/').unwrap_or(("", policy));
-    PolicySet::id_of(namespace, name)
-}
-
-/// Fetches the IDs of a set's cluster entries, and the policies of a named set.
-fn current(context: &Context<'_>, set: &str) -> Result<(BTreeSet<String>, Vec<Object>), CliError> {
-    let Response::PolicySet { entries, policies } =
-        context.call(&Request::PolicySet { name: set.to_owned() })?
-    else {
-        return Err(CliError::Unexpected);
-    };
-    Ok((entries, policies))
-}
-
-/// Returns the value of the entry that holds these policies; `None` if there are none.
-fn encode(policies: &[Object]) -> Result<Option<PolicySet>, CliError> {
-    let json = serde_json::to_string(policies).context("cannot encode the policies")?;
-    Ok((!policies.is_empty()).then_some(PolicySet(json)))
-}
-
-/// Makes a change, and waits briefly for the other hosts. Prints `lines`, and then the router's messages.
+/// Makes a change, waits briefly for the other hosts, and prints the result with the `notes`.
 fn submit(
     context: &mut Context<'_>,
     change: Change,
-    lines: Vec<String>,
+    notes: Vec<String>,
     signing: &Signing,
 ) -> Result<ExitCode, CliError> {
-    let submitted = cluster_entry::submit(context, signing, &Vec::from_iter(change))?;
-    let lagging = cluster_entry::lagging_hosts(context)?;
-    let messages = submitted.verify(context)?;
-    context.show(Response::Done([lines, messages, lagging].concat()))
+    let change = Vec::from_iter(change);
+    let submitted = cluster_entry::submit(context, signing, &change)?;
+    let removed = change.iter().filter(|(id, policy)| policy.is_none() && id != AppliedPolicy::NONE);
+    let mut lines: Vec<String> = removed.map(|(id, _)| format!("deleted policy {id}")).collect();
+    let result = if submitted.changed { "applied to the cluster" } else { "unchanged" };
+    match change.iter().filter(|(_, policy)| policy.is_some()).count() {
+        0 if lines.is_empty() => lines.push("no policies to change".to_owned()),
+        0 => {}
+        1 => lines.push(format!("1 policy {result}")),
+        more => lines.push(format!("{more} policies {result}")),
+    }
+    lines.extend(notes);
+    lines.extend(cluster_entry::lagging_hosts(context)?);
+    submitted.finish(context, lines)
 }
 
 /// Fetches the recently denied connections of all hosts.
@@ -213,6 +218,26 @@ fn text(policies: &[PolicyView]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_removal_takes_only_what_it_names() {
+        let policies = ["default/db", "shop/db", "shop2/db"].map(|id| (id.to_owned(), None)).into();
+        let applied = Applied { policies, are_lost: false };
+        let remove = |name: &str, namespace| applied.remove(&[name.to_owned()], namespace);
+        assert!(remove("db", None).unwrap().keys().eq(["default/db"]));
+        assert!(remove("db", Some("shop")).unwrap().keys().eq(["shop/db"]));
+        assert!(remove("shop/db", Some("shop2")).is_err());
+        assert!(["", "/db", "shop", "shop/"].iter().all(|name| remove(name, None).is_err()));
+        assert!(applied.remove_all(Some("shop")).keys().eq(["shop/db"]));
+        assert_eq!(applied.remove_all(None).len(), 3);
+    }
+
+    #[test]
+    fn lost_or_unreadable_policies_are_not_exported() {
+        assert!(Applied { policies: BTreeMap::new(), are_lost: true }.into_complete().is_err());
+        let policies = [("shop/db".to_owned(), None)].into();
+        assert!(Applied { policies, are_lost: false }.into_complete().is_err());
+    }
 
     #[test]
     fn each_policy_is_a_row_with_all_its_rules() {

@@ -14,16 +14,16 @@ use crate::output::wrap;
 use crate::table::{printable, terminal_width};
 
 /// The indentation of everything but the severity.
-const MARGIN: &str = "           ";
+pub(super) const MARGIN: &str = "           ";
 
-/// Formats the problems of the host with this nickname, to the width of the terminal if there is one.
-pub(super) fn text(problems: &[Problem], nickname: &str) -> String {
+/// Formats the problems of this host, to the width of the terminal if there is one.
+pub(super) fn text(problems: &[Problem]) -> String {
     let width = terminal_width().filter(|width| *width > 0).map_or(usize::MAX, usize::from);
-    problems.iter().flat_map(|problem| lines(problem, nickname, width)).map(|line| line + "\n").collect()
+    problems.iter().flat_map(|problem| lines(problem, width)).map(|line| line + "\n").collect()
 }
 
 /// A command has a line of its own and is never wrapped, so that it can be pasted.
-fn lines(problem: &Problem, nickname: &str, width: usize) -> Vec<String> {
+fn lines(problem: &Problem, width: usize) -> Vec<String> {
     let inner = format!("{MARGIN}  ");
     let paragraph = |text: &str, indent: &str| wrap(&printable(text), MARGIN, indent, width);
     let colour = if problem.is_error() { AnsiColor::Red } else { AnsiColor::Yellow };
@@ -34,12 +34,7 @@ fn lines(problem: &Problem, nickname: &str, width: usize) -> Vec<String> {
         format!("  {style}{:<7}{style:#}  {}", problem.severity.as_str(), message.trim_start()),
         paragraph(&format!("→ {}{colon}", problem.remedy.text), &inner),
     ];
-    let mut host = nickname;
     for command in &problem.remedy.commands {
-        if command.host != host {
-            host = &command.host;
-            lines.push(format!("{inner}# on {}", printable(host)));
-        }
         lines.push(format!("{inner}{}", printable(&command.to_string())));
     }
     lines
@@ -52,18 +47,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_wrapped_but_commands_are_not_and_those_of_other_hosts_say_so() {
-        let long = Command { host: "here".to_owned(), ..Command::local(["word"; 30]) };
-        let remote = Command { host: "there".to_owned(), ..Command::local(["weft", "expose"]) };
-        let remedy = Remedy::new("see `weft status peers`, ".repeat(9)).with(long.clone()).with(remote);
+    fn text_is_wrapped_but_commands_are_not() {
+        let long = Command::local(["word"; 30]);
+        let remedy = Remedy::new("see `weft status peers`, ".repeat(9)).with(long.clone());
         let problem = Problem::error(Code::VipInUse, "", "a long message ".repeat(9), remedy);
-        let text = anstream::adapter::strip_str(&lines(&problem, "here", 80).join("\n")).to_string();
+        let text = anstream::adapter::strip_str(&lines(&problem, 80).join("\n")).to_string();
         let all: Vec<&str> = text.lines().collect();
-        let (prose, commands) = all.split_at(all.len() - 3);
+        let (prose, commands) = all.split_at(all.len() - 1);
         assert!(prose.iter().all(|line| line.chars().count() <= 80), "{text}");
         assert_eq!(text.matches("`weft status peers`").count(), 9, "{text}");
         assert!(text.contains("[vip-in-use]\n           → see"), "{text}");
         let commands: Vec<&str> = commands.iter().map(|line| line.trim()).collect();
-        assert_eq!(commands, [long.to_string().as_str(), "# on there", "weft expose"]);
+        assert_eq!(commands, [long.to_string().as_str()]);
     }
 }

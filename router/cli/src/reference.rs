@@ -5,11 +5,12 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::{Arg, Command, ValueEnum};
-use weft_api::Code;
+use weft_api::{Code, DropReason};
 
 use crate::config_file::CLI_ONLY_FLAGS;
 use crate::error::CliError;
 use crate::exit_code::ExitCode;
+use crate::help::SETTINGS;
 use crate::launch::{self, RELOADABLE};
 
 /// The labels of the metrics that have no sample on an idle router.
@@ -33,7 +34,7 @@ pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
     let pages = [
         ("commands.md", "Commands", commands(&weft)),
         ("settings.md", "Settings", settings(&weft)),
-        ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?)),
+        ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?) + &drop_reasons()),
         ("problems.md", "Problems", problems()),
         ("exit-codes.md", "Exit codes", exit_codes()),
     ];
@@ -57,7 +58,7 @@ fn commands(command: &Command) -> String {
 }
 
 fn settings(weft: &Command) -> String {
-    let arguments = weft.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
+    let arguments = || weft.find_subcommand("launch").into_iter().flat_map(Command::get_arguments);
     let row = |arg: &Arg| {
         let key = arg.get_long().unwrap_or(arg.get_id().as_str());
         let variable = arg.get_env().filter(|_| !arg.is_hide_set() && !CLI_ONLY_FLAGS.contains(&key))?;
@@ -67,10 +68,15 @@ fn settings(weft: &Command) -> String {
         let applied = if RELOADABLE.contains(&key) { "reload" } else { "restart" };
         Some(format!("| `{key}`<br>`{}` | {help}.{default} | {applied} |\n", variable.display()))
     };
-    let rows: String = arguments.filter_map(row).collect();
+    let table = |heading: Option<&str>| {
+        let rows: String =
+            arguments().filter(|arg| arg.get_help_heading() == heading).filter_map(row).collect();
+        format!("| Key and variable | Description | Applied by |\n|---|---|---|\n{rows}")
+    };
     format!(
-        "\nEach key of the [config file](../configuration.md) is also a flag of `weft launch`.\n\n\
-         | Key and variable | Description | Applied by |\n|---|---|---|\n{rows}"
+        "\nEach key of the [config file](../configuration.md) is also a flag of `weft launch`.\n\n{}{}",
+        table(None),
+        SETTINGS.map(|(heading, _)| format!("\n## {heading}\n\n{}", table(Some(heading)))).concat()
     )
 }
 
@@ -96,6 +102,15 @@ fn metrics(page: &str) -> String {
         "\nThe router serves these at `/metrics`. Counters start at zero with the router.\n\n\
          | Name | Type | Labels | Description |\n|---|---|---|---|\n{}",
         rows.into_iter().collect::<String>()
+    )
+}
+
+fn drop_reasons() -> String {
+    let row = |reason: &DropReason| format!("| `{reason}` | {} |\n", reason.meaning());
+    format!(
+        "\n## Drop reasons\n\nThe label `reason` of dropped frames and `weft status` use these codes.\n\n\
+         | Code | Meaning |\n|---|---|\n{}",
+        DropReason::ALL.iter().map(row).collect::<String>()
     )
 }
 

@@ -15,7 +15,7 @@ use super::{
     Context,
     args::{Consent, RouterFlags},
     error::CliError,
-    table::printable,
+    table::{printable, spaced},
 };
 use crate::exit_code::ExitCode;
 use weft_router::containers::io::resolver;
@@ -112,7 +112,7 @@ fn prompt(host: &str, attachments: &[Attachment]) -> String {
         .iter()
         .map(|one| {
             let name = one.display_name();
-            printable(&format!("  {name} {} {}", one.interface, one.addresses.join(" "))) + "\n"
+            printable(&format!("  {name} {} {}", one.interface, spaced(&one.addresses))) + "\n"
         })
         .collect();
     let lost = match containers.len() {
@@ -135,7 +135,7 @@ mod tests {
             netns: "/run/netns/c1".to_owned(),
             interface: "eth0".to_owned(),
             mac: String::new(),
-            addresses: vec!["10.32.0.1/12".to_owned()],
+            addresses: vec!["10.32.0.1/12".parse().unwrap()],
             state: AttachmentState::Ok,
             spoof_check: true,
             default_route: false,

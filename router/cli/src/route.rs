@@ -18,9 +18,8 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
     let approval = ((peer_name(context, host)?, id_of(subnet)), (!arguments.remove).then_some(RouteApproval));
     let submitted = cluster_entry::submit(context, &arguments.signing, &[approval])?;
     let verb = if arguments.remove { "may no longer" } else { "may" };
-    let mut lines = vec![format!("{host} {verb} announce {subnet}")];
-    lines.extend(submitted.verify(context)?);
-    context.show(Response::Done(lines))
+    let lines = vec![format!("{host} {verb} announce {subnet}")];
+    submitted.finish(context, lines)
 }
 
 /// Resolves a nickname. A peer name may be of a host that is gone.
@@ -28,10 +27,10 @@ fn peer_name(context: &Context<'_>, host: &str) -> Result<PeerName, CliError> {
     if let Ok(name) = host.parse() {
         return Ok(name);
     }
-    let Response::Done(lines) = context.call(&Request::PeerResolve { name: host.to_owned() })? else {
+    let Response::PeerName(name) = context.call(&Request::PeerResolve { name: host.to_owned() })? else {
         return Err(CliError::Unexpected);
     };
-    lines.concat().parse().map_err(|_| CliError::Unexpected)
+    name.parse().map_err(|_| CliError::Unexpected)
 }
 
 fn text(status: &Status) -> String {
@@ -40,7 +39,7 @@ fn text(status: &Status) -> String {
     }
     let mut table = Table::new(["SUBNET", "HOST"]);
     for route in &status.routes {
-        table.row([route.subnet.clone(), route.host.clone()]);
+        table.row([route.subnet.to_string(), route.host.clone()]);
     }
     table.render(&[])
 }

@@ -322,13 +322,24 @@ pub(super) fn run(
         lines.extend(HOW_TO_JOIN.map(str::to_owned));
     }
     if context.json {
-        context.output.json(&serde_json::json!({ "changed": is_changed, "messages": lines }))?;
+        print_json(context, is_changed, &lines)?;
     } else {
         context.output.lines(&lines)?;
     }
     docker.context("the router runs, but Docker is not set up; fix this and repeat the command")?;
     podman.context("the router runs, but Podman is not set up; fix this and repeat the command")?;
     pending.map_or(Ok(ExitCode::Done), |error| Err(CliError::Api(error)))
+}
+
+/// Prints the result for a script. The cluster ID is null while the host waits for its first peers.
+fn print_json(context: &mut Context<'_>, is_changed: bool, messages: &[String]) -> Result<(), CliError> {
+    let status = peer::status(context)?;
+    context.output.json(&serde_json::json!({
+        "changed": is_changed,
+        "cluster_id": status.cluster_id,
+        "role": status.peer.role,
+        "messages": messages,
+    }))
 }
 
 /// Finds out what the router of this host has done so far. `state_dir` is that of the command line.
@@ -386,7 +397,7 @@ fn set_up_docker(
     if !docker.has_gateway_bridge()? {
         installed.create(Path::new(OWNS_GATEWAY_BRIDGE), std::io::empty(), 0o644)?;
     }
-    if docker.create_network(&range)? {
+    if docker.create_network(&range.to_string())? {
         changes.push(format!("created the Docker network '{}'", docker::NETWORK));
     }
     Ok(format!("Docker can use the network '{}'", docker::NETWORK))

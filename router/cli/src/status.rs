@@ -1,5 +1,6 @@
 //! `weft status`: prints the router's status as text or JSON, once or every second.
 
+mod health;
 mod overview;
 mod text;
 
@@ -13,10 +14,13 @@ use weft_api::{ApiError, Client, Endpoint, ErrorCode, Request, Response, Status}
 
 use super::{Context, args::Section, error::CliError, outage, ports, table};
 use crate::exit_code::ExitCode;
+use crate::value::Timeout;
 use weft_router::io::clock;
 
 /// The refresh interval of `--watch`.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The polling interval of `--wait`.
+const WAIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for fresh counters from the data plane.
 const COUNTERS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -43,6 +47,37 @@ pub(super) fn watch(context: &mut Context<'_>, section: Option<Section>) -> Resu
         status = get(context);
     }
     Ok(ExitCode::Done)
+}
+
+/// Waits until the cluster is healthy, also across a restart of the router, and prints the last status.
+pub(super) fn wait(
+    context: &mut Context<'_>,
+    section: Option<Section>,
+    limit: Timeout,
+) -> Result<ExitCode, CliError> {
+    let deadline = clock::now() + Duration::from_millis(limit.as_millis());
+    let client = context.client.clone().within(COUNTERS_TIMEOUT);
+    loop {
+        let answer = client.call(&Request::Status).map_err(CliError::from).and_then(read);
+        let is_late = deadline <= clock::now();
+        match answer {
+            Ok(status) => match health::obstacle(&status) {
+                None => return show(context, &status, section).map(|()| ExitCode::Done),
+                Some(obstacle) if is_late => {
+                    show(context, &status, section)?;
+                    context
+                        .output
+                        .error(&table::printable(&format!("the cluster is not healthy: {obstacle}")));
+                    return Ok(ExitCode::Failed);
+                }
+                Some(_) => {}
+            },
+            Err(error) if !error.is_router_unavailable() => return Err(error),
+            Err(error) if is_late => return Err(anyhow::anyhow!("{error}").into()),
+            Err(_) => {}
+        }
+        clock::pause(WAIT_INTERVAL);
+    }
 }
 
 /// Fetches the status with current counters. If the router does not answer, the error says why.
@@ -106,6 +141,6 @@ fn show(context: &mut Context<'_>, status: &Status, section: Option<Section>) ->
         Some(Section::Ipam) => text::ipam(status),
         Some(Section::Targets) => text::targets(status),
         Some(Section::Attachments) => text::attachments(status),
-        Some(Section::Names) => text::names(&named(&context.client)?, &status.peers),
+        Some(Section::Names) => text::names(&named(&context.client)?),
     })
 }

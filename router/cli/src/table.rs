@@ -107,6 +107,11 @@ pub(super) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
+/// Joins values, such as addresses, with spaces.
+pub(super) fn spaced(values: &[impl ToString]) -> String {
+    Vec::from_iter(values.iter().map(ToString::to_string)).join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use weft_api::{Response, Status};
+use weft_api::Status;
 
 use super::args::{Egress, Publish};
 use super::table::Table;
@@ -48,12 +48,11 @@ pub(super) fn publish(context: &mut Context<'_>, arguments: Publish) -> Result<E
             owner_text(host)
         ));
     }
-    lines.extend(submitted.verify(context)?);
     lines.extend(
         is_unknown
             .then(|| format!("nothing was published at {shown}; `weft publish` lists published services")),
     );
-    context.show(Response::Done(lines))
+    submitted.finish(context, lines)
 }
 
 pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<ExitCode, CliError> {
@@ -77,9 +76,8 @@ pub(super) fn egress(context: &mut Context<'_>, arguments: Egress) -> Result<Exi
             wait_for(context, |status| status.egress.into_iter().find(|line| line.address == address)?.host)?;
         lines.push(format!("{name} uses egress IP {address}, {}", owner_text(host)));
     }
-    lines.extend(submitted.verify(context)?);
     lines.extend(is_unknown.then(|| format!("{name} had no egress IP; `weft egress` lists egress IPs")));
-    context.show(Response::Done(lines))
+    submitted.finish(context, lines)
 }
 
 /// Polls the status until `found` returns a value or the timeout expires.
@@ -124,14 +122,23 @@ fn published(status: &Status) -> String {
     if status.published.is_empty() {
         return "no published services; add one with `weft publish ADDRESS:PORT NAME:PORT`\n".to_owned();
     }
-    let mut table = Table::new(["ADDRESS", "TO", "HOST"]);
+    let mut table = Table::new(["ADDRESS", "TO", "HOST", "SERVING", "OUT OF ROTATION"]);
     for line in &status.published {
+        let idle = line
+            .out_of_rotation
+            .iter()
+            .map(|idle| format!("{} on {} ({})", idle.address, idle.host, idle.reason));
         let at = port(SocketAddr::new(line.address, line.port), &line.protocol);
         table.row([
             at,
             format!("{}{}", line.to, local_mark(line.is_local)),
             status::or_nothing(line.host.as_ref()),
+            status::or_nothing(line.serving),
+            Vec::from_iter(idle).join(", "),
         ]);
+    }
+    if status.published.iter().all(|line| line.out_of_rotation.is_empty()) {
+        table.hide(&["SERVING", "OUT OF ROTATION"]);
     }
     table.render(&[])
 }

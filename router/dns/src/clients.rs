@@ -1,4 +1,4 @@
-//! The DNS clients: the group of each local container, and the resolvers to which its queries may be forwarded.
+//! The DNS clients: the namespace of each local container, and the resolvers to which its queries may be forwarded.
 //!
 //! Queries and responses can tunnel arbitrary data to and from external hosts. The router therefore forwards a query
 //! only if the network policies would allow the container to reach that resolver itself.
@@ -19,11 +19,11 @@ pub struct Client {
     pub addresses: Vec<IpAddr>,
     /// Whether anti-spoofing restricts the container to the source addresses in `addresses`.
     pub spoof_check: bool,
-    /// The container's group (such as its Compose project), in which queried names are looked up first.
-    pub group: Option<String>,
+    /// The container's namespace (such as its Compose project), in which queried names are looked up first.
+    pub namespace: Option<String>,
     /// The name of the container's Docker network.
     pub network: Option<String>,
-    /// Whether the container's names are still pending from Docker. Until they arrive, the container's group is
+    /// Whether the container's names are still pending from Docker. Until they arrive, the container's namespace is
     /// unknown.
     pub awaits_names: bool,
     /// Whether the container's policies are still pending from Kubernetes. Until they arrive, its queries are not

@@ -10,7 +10,7 @@ use weft_gossip::PeerName;
 
 use super::reverse;
 
-/// The top-level domains that no group may shadow for other groups, besides the two-letter country codes: those of
+/// The top-level domains that no namespace may shadow for other namespaces, besides the two-letter country codes: those of
 /// RFC 1591, `arpa`, and those that private networks use (RFC 6762, appendix G).
 const PROTECTED_DOMAINS: [&str; 15] = [
     "com", "edu", "gov", "int", "mil", "net", "org", "arpa", "local", "intranet", "internal", "private",
@@ -20,7 +20,7 @@ const PROTECTED_DOMAINS: [&str; 15] = [
 /// A container that has DNS names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Named {
-    /// The container's full names (`NAME.GROUP` or `NAME`), in lowercase and sorted.
+    /// The container's full names (`NAME.NAMESPACE` or `NAME`), in lowercase and sorted.
     pub names: Box<[String]>,
     /// The container's aliases, network and health.
     pub registration: Registration,
@@ -31,13 +31,13 @@ pub struct Named {
 }
 
 impl Named {
-    /// Returns the container's group.
+    /// Returns the container's namespace.
     #[must_use]
-    pub fn group(&self) -> Option<&str> {
+    pub fn namespace(&self) -> Option<&str> {
         split_name(self.names.first()?).1
     }
 
-    /// Returns the container's names and aliases, without the group.
+    /// Returns the container's names and aliases, without the namespace.
     #[must_use]
     pub fn short_names(&self) -> BTreeSet<&str> {
         let aliases = self.registration.aliases.iter().map(String::as_str);
@@ -51,7 +51,7 @@ impl Named {
 
     fn keys(&self) -> Vec<Key> {
         let network = self.registration.network.as_deref().map(Realm::Network);
-        let realms = [Realm::group(self.group())].into_iter().chain(network);
+        let realms = [Realm::namespace(self.namespace())].into_iter().chain(network);
         realms.flat_map(|realm| self.short_names().into_iter().map(move |name| realm.key(name))).collect()
     }
 }
@@ -59,8 +59,8 @@ impl Named {
 /// Where a client's names are looked up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scope<'a> {
-    /// The client's group.
-    pub group: Option<&'a str>,
+    /// The client's namespace.
+    pub namespace: Option<&'a str>,
     /// The name of the client's Docker network.
     pub network: Option<&'a str>,
 }
@@ -68,27 +68,27 @@ pub struct Scope<'a> {
 /// A set of containers within which a name is shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Realm<'a> {
-    Ungrouped,
-    Group(&'a str),
+    Default,
+    Namespace(&'a str),
     Network(&'a str),
 }
 
 impl<'a> Realm<'a> {
-    fn group(group: Option<&'a str>) -> Self {
-        group.map_or(Self::Ungrouped, Self::Group)
+    fn namespace(namespace: Option<&'a str>) -> Self {
+        namespace.map_or(Self::Default, Self::Namespace)
     }
 
     fn key(self, name: &str) -> Key {
         let parts = match self {
-            Self::Ungrouped => ["u", "", " ", name],
-            Self::Group(group) => ["g", group, " ", name],
+            Self::Default => ["u", "", " ", name],
+            Self::Namespace(namespace) => ["g", namespace, " ", name],
             Self::Network(network) => ["n", network, " ", name],
         };
         parts.concat().into()
     }
 }
 
-/// A realm and a name without its group, in one allocation.
+/// A realm and a name without its namespace, in one allocation.
 type Key = Box<str>;
 /// The containers that have a name or an address.
 type Holders = Vec<Arc<Named>>;
@@ -151,7 +151,7 @@ impl Zone {
     fn named(&self, realm: Realm<'_>, name: &str) -> Option<Vec<&Named>> {
         let holders = self.by_name.get(&realm.key(name)).into_iter().flatten();
         let mut found: Vec<&Named> = holders.map(Arc::as_ref).collect();
-        if let Some(address) = address_in(name).filter(|_| realm == Realm::Ungrouped) {
+        if let Some(address) = address_in(name).filter(|_| realm == Realm::Default) {
             found.extend(
                 self.at(address).filter(|container| container.address_name().as_deref() == Some(name)),
             );
@@ -159,15 +159,15 @@ impl Zone {
         (!found.is_empty()).then_some(found)
     }
 
-    /// Looks up `NAME.GROUP`.
+    /// Looks up `NAME.NAMESPACE`.
     fn qualified(&self, name: &str) -> Option<Vec<&Named>> {
-        let (name, group) = name.rsplit_once('.')?;
-        self.named(Realm::group(Some(group)), name)
+        let (name, namespace) = name.rsplit_once('.')?;
+        self.named(Realm::namespace(Some(namespace)), name)
     }
 
-    /// Looks up a name in the client's group, and then among the containers without a group.
+    /// Looks up a name in the client's namespace, and then among the containers without a namespace.
     fn nearby(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        self.named(Realm::group(scope.group), name).or_else(|| self.named(Realm::Ungrouped, name))
+        self.named(Realm::namespace(scope.namespace), name).or_else(|| self.named(Realm::Default, name))
     }
 
     /// Looks up the part of a name before [`DNS_DOMAIN`].
@@ -183,13 +183,14 @@ impl Zone {
             let find = |name| self.named(Realm::Network(network), name);
             find(name).or_else(|| find(name.strip_suffix(network)?.strip_suffix('.')?))
         };
-        let qualified = || self.qualified(name).filter(|_| is_short_name(name, scope.group));
+        let qualified = || self.qualified(name).filter(|_| is_short_name(name, scope.namespace));
         self.nearby(name, scope).or_else(qualified).or_else(on_network)
     }
 
     /// Returns the first of a container's names that leads the client back to that container alone.
     fn reverse_name(&self, container: &Named, scope: Scope<'_>) -> Option<String> {
-        let aliases = container.registration.aliases.iter().map(|alias| full_name(alias, container.group()));
+        let aliases =
+            container.registration.aliases.iter().map(|alias| full_name(alias, container.namespace()));
         let names = aliases.chain(best_name_first(&container.names)).chain(container.address_name());
         let leads_back = |name: &String| {
             let found = self.in_domain(name, scope);
@@ -233,16 +234,16 @@ fn best_addresses(containers: &[&Named]) -> BTreeSet<IpAddr> {
     chosen.flat_map(|one| &one.addresses).copied().collect()
 }
 
-/// Whether a client in `group` may mean a container by `name`, which lacks the domain, as `NAME.GROUP`.
+/// Whether a client in `namespace` may mean a container by `name`, which lacks the domain, as `NAME.NAMESPACE`.
 ///
 /// The server resolves these itself, because some clients add no search domain, and the others would ask the host's
-/// resolvers for `web.shop` first. A group called `com` must not capture the external names of other groups, though.
-fn is_short_name(name: &str, group: Option<&str>) -> bool {
+/// resolvers for `web.shop` first. A namespace called `com` must not capture the external names of other namespaces, though.
+fn is_short_name(name: &str, namespace: Option<&str>) -> bool {
     let Some((_, suffix)) = name.split_once('.').filter(|(_, suffix)| !suffix.contains('.')) else {
         return false;
     };
     let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
-    group == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix))
+    namespace == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix))
 }
 
 /// The inverse of [`Named::address_name`].
@@ -281,8 +282,8 @@ mod tests {
         }
     }
 
-    fn within(group: Option<&str>) -> Scope<'_> {
-        Scope { group, network: None }
+    fn within(namespace: Option<&str>) -> Scope<'_> {
+        Scope { namespace, network: None }
     }
 
     fn in_docker(names: &[&str], aliases: &[&str], health: Health, address: &str) -> Named {
@@ -303,13 +304,13 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_resolves_in_its_group_and_on_its_network_and_captures_nothing_elsewhere() {
+    fn an_alias_resolves_in_its_namespace_and_on_its_network_and_captures_nothing_elsewhere() {
         let mut zone = Zone::default();
         let aliases = ["example.com", "db.bank"];
         zone.replace(ONE, vec![in_docker(&["web.shop"], &aliases, Health::Ready, "10.32.0.1")]);
         zone.replace(TWO, vec![container(&["db.bank"], "10.40.0.1")]);
         let found = |name, scope| zone.find(name, scope).map(|found| format!("{:?}", found.addresses));
-        let neighbour = Scope { group: Some("blog"), network: Some("front") };
+        let neighbour = Scope { namespace: Some("blog"), network: Some("front") };
         for name in ["example.com", "web", "web.front", "example.com.front"] {
             assert_eq!(found(name, neighbour).unwrap(), "{10.32.0.1}", "{name}");
             assert_eq!(found(name, within(Some("blog"))), None, "{name}");
@@ -367,12 +368,13 @@ mod tests {
     }
 
     #[test]
-    fn a_group_cannot_shadow_other_groups_or_external_names() {
+    fn a_namespace_cannot_shadow_other_namespaces_or_external_names() {
         let mut zone = Zone::default();
         zone.replace(ONE, vec![container(&["db.shop"], "10.32.0.1"), container(&["db"], "10.32.0.2")]);
         zone.replace(TWO, vec![container(&["db.com", "example.com"], "10.40.0.1")]);
-        let found =
-            |name, group| zone.find(name, within(group)).map(|found| format!("{:?}", found.addresses));
+        let found = |name, namespace| {
+            zone.find(name, within(namespace)).map(|found| format!("{:?}", found.addresses))
+        };
         assert_eq!(found("db", Some("shop")).unwrap(), "{10.32.0.1}");
         assert_eq!(found("db.shop.weft.internal", Some("com")).unwrap(), "{10.32.0.1}");
         assert_eq!(found("db", None).unwrap(), "{10.32.0.2}");
@@ -381,13 +383,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_its_group_resolves_without_the_domain() {
+    fn a_name_with_its_namespace_resolves_without_the_domain() {
         let mut zone = Zone::default();
         let names = ["web.shop", "docker.io", "vault.internal"];
         zone.replace(ONE, names.map(|name| container(&[name], "10.32.0.1")).to_vec());
-        let finds =
-            |name, group| zone.find(name, within(group)).is_some_and(|found| found.addresses.len() == 1);
-        assert!([None, Some("shop"), Some("blog")].into_iter().all(|group| finds("web.shop", group)));
+        let finds = |name, namespace| {
+            zone.find(name, within(namespace)).is_some_and(|found| found.addresses.len() == 1)
+        };
+        assert!([None, Some("shop"), Some("blog")].into_iter().all(|namespace| finds("web.shop", namespace)));
         assert!(finds("docker.io", Some("io")));
         for external in ["other.shop", "www.web.shop", "docker.io", "vault.internal"] {
             assert_eq!(zone.find(external, within(Some("shop"))), None, "{external}");

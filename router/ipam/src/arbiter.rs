@@ -136,12 +136,20 @@ impl Arbiter {
         let mut affected = BTreeSet::new();
         for (address, former) in winners {
             self.changed.insert(address);
-            if self.claims(address).count() > 1 || self.claims(address).any(|claim| claim.lease.has_yielded) {
+            let was_contested = self.contested.contains(&address);
+            let is_contested =
+                self.claims(address).count() > 1 || self.claims(address).any(|claim| claim.lease.has_yielded);
+            if is_contested {
                 self.contested.insert(address);
             } else {
                 self.contested.remove(&address);
             }
             let winner = self.winner(address);
+            // An uncontested lease is no decision, and a cluster has tens of thousands.
+            if is_contested != was_contested || is_contested && winner != former {
+                let claims = self.claims(address).count();
+                tracing::debug!(%address, winner = winner.map(tracing::field::display), claims, "lease verdict");
+            }
             if winner != former {
                 affected.extend(former.into_iter().chain(winner).filter(|other| *other != peer));
             }

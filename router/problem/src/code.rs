@@ -55,7 +55,7 @@ codes! {
     /// peers keep the machine that connected first.
     ClonedIdentity = "cloned-identity" [commands, unready],
     /// The state directory is full or read-only. Running containers keep working, but new ones are refused.
-    StateUnwritable = "state-unwritable" [],
+    StateUnwritable = "state-unwritable" [unready],
 
     // The kernel and the host.
     /// The kernel lacks a type of device. Without `bridge` or `veth` nothing works; without `vxlan`, fastpath does not.
@@ -161,7 +161,7 @@ codes! {
     /// Two hosts have changed the same policy, VIP or static IP at the same time, and one change was discarded.
     EntryConflict = "entry-conflict" [commands],
     /// The router lacks the cluster's network policies, so it attaches no container.
-    PoliciesUnknown = "policies-unknown" [],
+    PoliciesUnknown = "policies-unknown" [unready],
     /// A later version of Weft has written a policy that this router or a peer cannot read.
     PolicyUnreadable = "policy-unreadable" [],
     /// A policy has a rule that Weft does not understand, or exceeds a size limit. That part allows no traffic.

@@ -1,11 +1,9 @@
 //! Builds the commands that fit a router's installation.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{Command, Remedy};
 
 /// How a router is run.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Installation {
     /// The systemd service of the package, or of `weft init` and `weft join`.
     #[default]
@@ -26,7 +24,7 @@ pub enum Installation {
     },
 }
 
-/// A host that a remedy may name.
+/// This host. A remedy has no command for another one, because a peer could choose its words.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
     /// The nickname of its router.

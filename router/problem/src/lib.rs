@@ -17,6 +17,7 @@
 #![forbid(unsafe_code)]
 
 mod code;
+mod drop_reason;
 mod finding;
 mod host;
 mod remedy;
@@ -24,6 +25,7 @@ mod remedy;
 use serde::{Deserialize, Serialize};
 
 pub use code::Code;
+pub use drop_reason::DropReason;
 pub use finding::{Check, Diagnosis, Finding};
 pub use host::{Host, Installation};
 pub use remedy::{Command, Remedy};

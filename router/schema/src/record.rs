@@ -11,27 +11,11 @@ pub struct Software {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct HostInstallation {
-    #[prost(oneof = "Installation", tags = "1, 2, 3")]
-    pub installation: Option<Installation>,
-}
-
-#[derive(Clone, PartialEq, Eq, Oneof)]
-pub enum Installation {
-    #[prost(message, tag = "1")]
-    Service(()),
-    #[prost(message, tag = "2")]
-    DaemonSet(PodName),
-    #[prost(message, tag = "3")]
-    Manual(Process),
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Process {
-    #[prost(uint32, tag = "1")]
-    pub pid: u32,
-    #[prost(string, optional, tag = "2")]
-    pub socket: Option<String>,
+pub struct HostProblems {
+    #[prost(string, repeated, tag = "1")]
+    pub errors: Vec<String>,
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -127,9 +111,15 @@ pub struct RemovalVote {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct ContainerNames {
+pub struct Container {
     #[prost(string, repeated, tag = "1")]
     pub names: Vec<String>,
+    #[prost(string, optional, tag = "2")]
+    pub id: Option<String>,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub labels: BTreeMap<String, String>,
+    #[prost(message, optional, tag = "4")]
+    pub naming: Option<Naming>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -141,16 +131,10 @@ pub struct Registration {
     /// 0 is ready, 1 starting, 2 unhealthy, 3 paused and 4 stopping. No other value is ready.
     #[prost(uint32, tag = "3")]
     pub health: u32,
+    #[prost(bool, tag = "4")]
+    pub cannot_serve: bool,
     #[prost(bool, tag = "20")]
     pub is_internal: bool,
-}
-
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct ContainerDetails {
-    #[prost(string, tag = "1")]
-    pub id: String,
-    #[prost(btree_map = "string, string", tag = "2")]
-    pub labels: BTreeMap<String, String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -210,7 +194,7 @@ pub struct Reservation {
 
 /// Whatever makes a policy stricter goes into `json`, in which an unknown field is unreadable.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct PolicySet {
+pub struct AppliedPolicy {
     #[prost(string, tag = "1")]
     pub json: String,
 }

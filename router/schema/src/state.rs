@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 use crate::ipam::{Lease, Segment, Vote};
-use crate::record::{Pod, PolicySet};
+use crate::record::{AppliedPolicy, Pod};
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct State {
@@ -38,8 +38,6 @@ pub struct Launch {
     pub cluster_id: Option<Vec<u8>>,
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    #[prost(string, repeated, tag = "3")]
-    pub launched_with: Vec<String>,
     #[prost(string, repeated, tag = "4")]
     pub targets: Vec<String>,
     #[prost(string, repeated, tag = "5")]
@@ -164,7 +162,7 @@ pub struct SavedPolicies {
     #[prost(bytes, optional, tag = "1")]
     pub kubernetes: Option<Vec<u8>>,
     #[prost(btree_map = "string, message", tag = "2")]
-    pub fallbacks: BTreeMap<String, PolicySet>,
+    pub fallbacks: BTreeMap<String, AppliedPolicy>,
     #[prost(bool, tag = "3")]
     pub had_policy: bool,
     #[prost(string, optional, tag = "4")]

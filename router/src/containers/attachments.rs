@@ -74,7 +74,7 @@ pub struct Attachment {
     pub addresses: Vec<Ipv4Net>,
     /// When the addresses were leased.
     pub since: Timestamp,
-    /// The container's DNS names, including the group if it has one.
+    /// The container's DNS names, including the namespace if it has one.
     pub names: Names,
     /// The labels that policies select on.
     pub labels: ContainerLabels,
@@ -122,7 +122,7 @@ impl Attachment {
             netns: self.netns.clone(),
             interface: self.key.ifname.clone(),
             mac: self.mac.to_string(),
-            addresses: settings.with_ipv6(&self.addresses).iter().map(ToString::to_string).collect(),
+            addresses: settings.with_ipv6(&self.addresses),
             state: if conflict { AttachmentState::Conflict } else { AttachmentState::Ok },
             spoof_check: self.spoof_check,
             default_route: self.default_route && self.pod.is_none(),

@@ -61,6 +61,11 @@ impl DockerPlugin {
         is_needed.then_some(false)
     }
 
+    /// Whether the plugin is needed, and still has time for its first heartbeat.
+    pub(crate) fn is_awaited(&self, containers: &Containers, now: Instant) -> bool {
+        containers.host().has_docker_networks && self.is_up(containers, now).is_none()
+    }
+
     /// Returns the plugin's health, if [`Self::is_up`] knows it.
     pub(crate) fn line(&self, containers: &Containers, host: &Host, now: Instant) -> Option<Finding> {
         if !self.is_up(containers, now)? {

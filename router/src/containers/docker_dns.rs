@@ -49,16 +49,17 @@ struct Query<'a> {
 }
 
 impl Query<'_> {
-    /// Reports a local container whose group has the name, and that gets a container of another group.
+    /// Reports a local container whose namespace has the name, and that gets a container of another namespace.
     fn other_project(&self) -> Option<Problem> {
         let Self { name, network, .. } = self;
-        let with_name: BTreeSet<_> = self.all.iter().map(|one| one.group()).collect();
-        let asking = self.clients.iter().chain(&self.answer).map(|one| one.group());
-        let (own, other) = asking.filter(|group| with_name.contains(group)).find_map(|own| {
-            Some((own, self.answer.iter().map(|one| one.group()).find(|other| *other != own)?))
+        let with_name: BTreeSet<_> = self.all.iter().map(|one| one.namespace()).collect();
+        let asking = self.clients.iter().chain(&self.answer).map(|one| one.namespace());
+        let (own, other) = asking.filter(|namespace| with_name.contains(namespace)).find_map(|own| {
+            Some((own, self.answer.iter().map(|one| one.namespace()).find(|other| *other != own)?))
         })?;
-        let project =
-            |group: Option<&str>| group.map_or("no project".to_owned(), |one| format!("the project {one}"));
+        let project = |namespace: Option<&str>| {
+            namespace.map_or("no project".to_owned(), |one| format!("the project {one}"))
+        };
         Some(Problem::warning(
             Code::NameShadowed,
             full_name(name, own),
@@ -81,8 +82,10 @@ impl Query<'_> {
         let has_failed =
             |one: &&&Named| matches!(one.registration.health, Health::Unhealthy | Health::Paused);
         let failed = self.answer.iter().find(has_failed).filter(|_| !self.clients.is_empty())?;
-        self.all.iter().find(|one| one.group() == failed.group() && one.registration.health.is_ready())?;
-        let full = full_name(name, failed.group());
+        self.all
+            .iter()
+            .find(|one| one.namespace() == failed.namespace() && one.registration.health.is_ready())?;
+        let full = full_name(name, failed.namespace());
         Some(Problem::warning(
             Code::NameShadowed,
             &full,

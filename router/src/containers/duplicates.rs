@@ -37,12 +37,11 @@ impl Duplicates {
                 tracing::warn!(%address, winner, loser, %settlement, "duplicate address");
                 *self.counts.entry(settlement.as_str()).or_default() += 1;
             }
-            let duplicate =
-                Duplicate { address: address.to_string(), winner, loser, settlement, ended: false };
+            let duplicate = Duplicate { address, winner, loser, settlement, ended: false };
             self.current.insert(dispute, duplicate);
         }
         for duplicate in before.into_values() {
-            tracing::info!(address = duplicate.address, "the address is no longer a duplicate");
+            tracing::info!(address = %duplicate.address, "the address is no longer a duplicate");
             self.ended.push_front(Duplicate { ended: true, ..duplicate });
         }
         self.ended.truncate(HISTORY);
@@ -118,9 +117,9 @@ impl Containers {
             (Settlement::Unmanaged | Settlement::Unknown, _) => {
                 let lessee = network.arbiter().claims(address).find(|claim| claim.peer == lost_by);
                 let release = match lessee.map(|claim| &claim.lease.lessee) {
-                    Some(Lessee::External(Some(id))) => {
-                        let words = ["ipam", "release", &format!("--id={id}"), &duplicate.address];
-                        format!("run `{}`", network.host(lost_by).weft(words))
+                    Some(Lessee::External(Some(id))) if is_lost_here => {
+                        let words = ["ipam", "release", &format!("--id={id}"), &address.to_string()];
+                        format!("run `{}`", network.host().weft(words))
                     }
                     Some(_) | None => "release it".to_owned(),
                 };
@@ -185,7 +184,7 @@ impl Containers {
         let mut words = vec!["attach".to_owned(), id.clone()];
         words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
         words.extend(container.names.iter().map(|name| format!("--name={}", split_name(name).0)));
-        words.extend(names::group(&container.names).map(|group| format!("--group={group}")));
+        words.extend(names::namespace(&container.names).map(|namespace| format!("--namespace={namespace}")));
         words.extend(container.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
         words.extend((!container.default_route).then(|| "--no-default-route".to_owned()));
         words.extend((!container.spoof_check).then(|| "--no-spoof-check".to_owned()));

@@ -12,18 +12,32 @@ use weft_schema::Kind;
 
 use super::attachments::Pod;
 
-/// The DNS names of one container, including the group if it has one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerNames(pub BTreeSet<String>);
+/// What DNS and policies know a container by. It is one entry, so that no router reads names without their labels.
+#[derive(Debug)]
+pub struct Container {
+    /// The DNS names, including the namespace if there is one.
+    pub names: BTreeSet<String>,
+    /// The id of the attachment; `None` for a Kubernetes pod.
+    pub id: Option<String>,
+    /// The labels. Those of a Kubernetes pod come from `weft-kube` instead.
+    pub labels: ContainerLabels,
+    /// `None` while the container's identity is unknown.
+    pub naming: Option<Naming>,
+}
 
-impl RecordEntry for ContainerNames {
-    const KIND: u16 = Kind::ContainerNames as u16;
+impl RecordEntry for Container {
+    const KIND: u16 = Kind::Container as u16;
     type Id = MacAddr;
 }
 
-/// The aliases and the health of one container. A container without this entry has no aliases, and is ready.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Registered(pub Registration);
+/// What changes while a container runs. A container without this entry has no aliases, and serves.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Registered {
+    /// The aliases and the health.
+    pub registration: Registration,
+    /// Whether the container is in no DNS answer and is no backend. Policies still select it.
+    pub cannot_serve: bool,
+}
 
 impl RecordEntry for Registered {
     const KIND: u16 = Kind::Registration as u16;
@@ -31,28 +45,15 @@ impl RecordEntry for Registered {
 }
 
 impl Registered {
-    /// Returns the entry for a registration, unless that says nothing.
-    pub(crate) fn of(registration: &Registration) -> Option<Self> {
-        (*registration != Registration::default()).then(|| Self(registration.clone()))
+    /// Returns the entry, unless it would say nothing.
+    pub(crate) fn of(registration: &Registration, cannot_serve: bool) -> Option<Self> {
+        Some(Self { registration: registration.clone(), cannot_serve })
+            .filter(|entry| *entry != Self::default())
     }
 }
 
-/// What policies select a container by, apart from its names. Kubernetes pods have no such entry.
-#[derive(Debug)]
-pub struct ContainerDetails {
-    /// The id of the attachment.
-    pub id: String,
-    /// The container's labels.
-    pub labels: ContainerLabels,
-}
-
-impl RecordEntry for ContainerDetails {
-    const KIND: u16 = Kind::ContainerDetails as u16;
-    type Id = MacAddr;
-}
-
 /// What a router needs, besides a container's names and labels, to know the container again after it has lost its
-/// state. There is no such entry while the container's identity is unknown.
+/// state.
 #[derive(Debug)]
 pub struct Naming {
     /// When the names and labels were set. Of two versions, the later one counts.
@@ -63,20 +64,6 @@ pub struct Naming {
     pub spoof_check: bool,
     /// The CNI options of a pod.
     pub pod: Option<Pod>,
-}
-
-impl RecordEntry for Naming {
-    const KIND: u16 = Kind::Naming as u16;
-    type Id = MacAddr;
-}
-
-/// Marks a container that cannot serve. It is in no DNS answer and is no backend, but policies still select it.
-#[derive(Debug)]
-pub struct NotServing;
-
-impl RecordEntry for NotServing {
-    const KIND: u16 = Kind::NotServing as u16;
-    type Id = MacAddr;
 }
 
 /// Reserves an address for the next pod with the same name.

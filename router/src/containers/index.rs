@@ -5,15 +5,14 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{NAMES_LIMIT, parse_full_name, split_name};
+use weft_api::{Health, NAMES_LIMIT, OutOfRotation, parse_full_name, split_name};
 use weft_dns::Named;
 use weft_fastpath::MacAddr;
-use weft_gossip::schema::Read;
 use weft_gossip::{PeerName, RecordEntries, RecordEntry};
 use weft_policy::PackedLabels;
 
-use super::entries::{ContainerDetails, ContainerNames, NotServing, Registered};
-use super::names::{Names, registration};
+use super::entries::{Container, Registered};
+use super::names::{Names, registered};
 use crate::peers::entries::Endpoint;
 use crate::peers::network::Network;
 
@@ -35,33 +34,45 @@ impl Listed {
     /// Reads a container from the record of `peer`, which is untrusted input.
     fn read(peer: PeerName, mac: MacAddr, hash: u64, network: &Network) -> Option<Self> {
         let entries = network.mesh.record_entries(peer)?;
-        let (details, names) =
-            match (entries.get::<ContainerDetails>(&mac), entries.get::<ContainerNames>(&mac)) {
-                // Policies could select a container by the absence of labels or names that are only unreadable.
-                (Read::Unreadable, _) | (_, Read::Unreadable) | (Read::Absent, Read::Absent) => return None,
-                (details, names) => (details.readable(), names.readable()),
-            };
-        let names = names.iter().flat_map(|ContainerNames(names)| names).take(NAMES_LIMIT);
-        let names: Names = names.filter_map(|name| parse_full_name(name)).collect();
-        let (id, labels) = details.map(|details| (details.id, PackedLabels::new(&details.labels))).unzip();
+        let Container { names, id, labels, .. } = entries.get(&mac).readable()?;
+        if id.is_none() && names.is_empty() {
+            return None;
+        }
+        let names: Names = names.iter().take(NAMES_LIMIT).filter_map(|name| parse_full_name(name)).collect();
+        let Registered { registration, cannot_serve } = registered(entries, mac);
         Some(Self {
             mac,
             hash,
             id,
-            labels: labels.unwrap_or_default(),
+            labels: PackedLabels::new(&labels),
             named: Arc::new(Named {
                 names: names.into_iter().collect(),
-                registration: registration(entries, mac),
+                registration,
                 addresses: network.endpoint(peer, mac)?.addresses.into_iter().collect(),
                 unreachable: is_unreachable(peer, network),
             }),
-            can_serve: !entries.contains::<NotServing>(&mac),
+            can_serve: !cannot_serve,
         })
     }
 
     /// Whether VIPs may send new clients to the container.
     pub(crate) fn is_backend(&self) -> bool {
         self.can_serve && self.named.registration.health.is_ready()
+    }
+
+    /// Says why this container on the host of `peer` gets no new clients; `None` if it does.
+    pub(crate) fn out_of_rotation(&self, peer: PeerName, network: &Network) -> Option<OutOfRotation> {
+        if self.named.unreachable && !network.mesh.reaches(peer) {
+            return Some(OutOfRotation::Unreachable);
+        }
+        (!self.is_backend()).then_some(match self.named.registration.health {
+            Health::Ready => OutOfRotation::Closed,
+            Health::Starting => OutOfRotation::Starting,
+            Health::Unhealthy => OutOfRotation::Unhealthy,
+            Health::Paused => OutOfRotation::Paused,
+            Health::Stopping => OutOfRotation::Stopping,
+            Health::Unknown => OutOfRotation::Unknown,
+        })
     }
 
     fn keys(&self) -> impl Iterator<Item = u64> {
@@ -141,20 +152,26 @@ impl NameIndex {
     /// Returns the containers that have a name or an address with this hash.
     fn candidates(&self, key: u64) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         let following = self.by_key.range((key, PeerName::from_u64(0), MacAddr::ZERO)..);
-        following.take_while(move |(other, ..)| *other == key).filter_map(|(_, peer, mac)| {
-            let containers = self.known.get(peer)?;
-            let at = containers.binary_search_by_key(mac, |container| container.mac).ok()?;
-            Some((*peer, &*containers[at]))
-        })
+        following
+            .take_while(move |(other, ..)| *other == key)
+            .filter_map(|(_, peer, mac)| Some((*peer, self.get(*peer, *mac)?)))
     }
 
-    /// Returns the containers of any group that have this name or alias.
+    /// Returns one container of a host.
+    pub(crate) fn get(&self, peer: PeerName, mac: MacAddr) -> Option<&Listed> {
+        let containers = self.known.get(&peer)?;
+        let at = containers.binary_search_by_key(&mac, |container| container.mac).ok()?;
+        Some(&containers[at])
+    }
+
+    /// Returns the containers of any namespace that have this name or alias.
     pub(crate) fn with_short_name(&self, name: &str) -> impl Iterator<Item = &Listed> {
         let candidates = self.candidates(key(name)).map(|(_, container)| container);
         candidates.filter(move |container| container.named.short_names().contains(name))
     }
 
-    fn called(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
+    /// Returns the containers on all hosts that have this full name.
+    pub(crate) fn called(&self, name: &str) -> impl Iterator<Item = (PeerName, &Listed)> + Clone {
         let candidates = self.candidates(key(split_name(name).0));
         candidates.filter(move |(_, container)| container.named.names.iter().any(|own| own == name))
     }
@@ -175,8 +192,8 @@ impl NameIndex {
         self.called(name).next().is_some()
     }
 
-    /// Looks up a container name without its group, and returns the first matching full name.
-    pub(crate) fn in_a_group(&self, name: &str) -> Option<&String> {
+    /// Looks up a container name without its namespace, and returns the first matching full name.
+    pub(crate) fn in_a_namespace(&self, name: &str) -> Option<&String> {
         let mut names = self.with_short_name(name).flat_map(|container| &container.named.names);
         names.find(|known| split_name(known).0 == name)
     }
@@ -205,9 +222,7 @@ fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
     let seed = u64::from(is_unreachable(peer, network));
     let mut hashes = network.macs(peer).map(|mac| (mac, seed)).collect();
     include::<Endpoint>(entries, &mut hashes);
-    include::<ContainerDetails>(entries, &mut hashes);
-    include::<ContainerNames>(entries, &mut hashes);
+    include::<Container>(entries, &mut hashes);
     include::<Registered>(entries, &mut hashes);
-    include::<NotServing>(entries, &mut hashes);
     hashes
 }

@@ -12,7 +12,7 @@ use weft_gossip::{Mesh, PeerName, RecordEntries};
 
 use super::Containers;
 use super::attachments::Attachment;
-use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Registered};
+use super::entries::{Container, Naming, Registered};
 
 /// The most host ports that a record lists, which take up to 100 kB. A host with more lists none.
 const LISTED_PORTS: usize = 4096;
@@ -23,8 +23,11 @@ pub(crate) type Names = BTreeSet<String>;
 /// The maximum size, in bytes, of the names and labels that a host gossips. A Compose service has about 500 bytes, so
 /// some 750 fit, and most of the record (1 MiB) is left for its other entries.
 const HOST_LIMIT: usize = 384 << 10;
-/// The same for one container. A record entry holds at most 64 KiB.
+/// The same for one container.
 const CONTAINER_LIMIT: usize = 48 << 10;
+/// The same with its host ports, each of at most `PORT_SIZE` bytes. A record entry holds at most 64 KiB.
+const ENTRY_LIMIT: usize = 62 << 10;
+const PORT_SIZE: usize = 30;
 /// An upper bound on the bytes that encode the length of a string.
 const LENGTH_PREFIX: usize = 3;
 
@@ -37,11 +40,12 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
     registration
 }
 
-pub(super) fn registration(entries: &RecordEntries, mac: MacAddr) -> Registration {
-    entries.get(&mac).readable().map(|Registered(registration)| usable(registration)).unwrap_or_default()
+pub(super) fn registered(entries: &RecordEntries, mac: MacAddr) -> Registered {
+    let entry: Registered = entries.get(&mac).readable().unwrap_or_default();
+    Registered { registration: usable(entry.registration), ..entry }
 }
 
-/// Validates the container names given in an API call: their number, their syntax, and that they share one group.
+/// Validates the container names given in an API call: their number, their syntax, and that they share one namespace.
 pub(crate) fn checked(names: &[String]) -> Result<Names, ApiError> {
     if names.len() > NAMES_LIMIT {
         return Err(ApiError::usage(format!("a container can have at most {NAMES_LIMIT} names")));
@@ -54,25 +58,26 @@ pub(crate) fn checked(names: &[String]) -> Result<Names, ApiError> {
     };
     let parsed = names.iter().map(|name| parse_full_name(name).ok_or_else(|| malformed(name)));
     let names: Names = parsed.collect::<Result<_, _>>()?;
-    match names.iter().find(|name| split_name(name).1 != group(&names)) {
+    match names.iter().find(|name| split_name(name).1 != namespace(&names)) {
         Some(name) => Err(ApiError::usage(format!(
-            "'{name}' is in another group: all names of a container must share one group"
+            "'{name}' is in another namespace: all names of a container must share one namespace"
         ))),
         None => Ok(names),
     }
 }
 
-/// Returns the group of the container with these full names.
-pub(crate) fn group<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<&'a str> {
+/// Returns the namespace of the container with these full names.
+pub(crate) fn namespace<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<&'a str> {
     split_name(names.into_iter().next()?).1
 }
 
 /// Returns the names that a router has published for one of its containers, with the aliases in the same form.
 pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String> {
     let Some(entries) = mesh.record_entries(peer) else { return Vec::new() };
-    let names = entries.get::<ContainerNames>(&mac).readable().map(|names| names.0).unwrap_or_default();
-    let aliases = registration(entries, mac).aliases;
-    let aliases = aliases.iter().map(|alias| full_name(alias, group(&names)));
+    let names =
+        entries.get::<Container>(&mac).readable().map(|container| container.names).unwrap_or_default();
+    let aliases = registered(entries, mac).registration.aliases;
+    let aliases = aliases.iter().map(|alias| full_name(alias, namespace(&names)));
     let mut all = best_name_first(&names);
     all.extend(aliases.filter(|alias| !names.contains(alias)));
     all
@@ -81,17 +86,24 @@ pub(crate) fn published(mesh: &Mesh, peer: PeerName, mac: MacAddr) -> Vec<String
 /// Publishes the names, ids and labels of the local containers in our record.
 pub(crate) fn publish(containers: &Containers, mesh: &mut Mesh, now: Instant) {
     let (fitting, _) = split_at_limits(containers);
-    let plain = fitting.iter().filter(|one| one.pod_name().is_none());
-    let details = |one: &Attachment| ContainerDetails { id: one.key.id.clone(), labels: one.labels.clone() };
-    mesh.set_all(plain.map(|one| (one.mac, details(one))), now);
-    let named = fitting.iter().filter(|one| !one.names.is_empty());
-    mesh.set_all(named.map(|one| (one.mac, ContainerNames(one.names.clone()))), now);
-    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, Registered::of(&one.registration)?))), now);
     let lists_ports = fitting.iter().map(|one| one.ports().len()).sum::<usize>() <= LISTED_PORTS;
-    mesh.set_all(fitting.iter().filter_map(|one| Some((one.mac, naming(one, lists_ports)?))), now);
-    let not_serving = fitting.iter().filter(|one| !containers.can_serve(one));
-    mesh.set_all(not_serving.map(|one| (one.mac, NotServing)), now);
+    mesh.set_all(fitting.iter().map(|container| (container.mac, describe(container, lists_ports))), now);
+    let registrations = fitting.iter().filter_map(|container| {
+        Some((container.mac, Registered::of(&container.registration, !containers.can_serve(container))?))
+    });
+    mesh.set_all(registrations, now);
     mesh.set_recovering(containers.lacks_names(), now);
+}
+
+fn describe(container: &Attachment, lists_ports: bool) -> Container {
+    let is_plain = container.pod_name().is_none();
+    let has_room = size(container) + container.ports().len() * PORT_SIZE <= ENTRY_LIMIT;
+    Container {
+        names: container.names.clone(),
+        id: is_plain.then(|| container.key.id.clone()),
+        labels: if is_plain { container.labels.clone() } else { weft_api::ContainerLabels::new() },
+        naming: naming(container, lists_ports && has_room),
+    }
 }
 
 fn naming(container: &Attachment, lists_ports: bool) -> Option<Naming> {
@@ -126,18 +138,9 @@ pub(crate) fn unpublished(containers: &Containers) -> impl Iterator<Item = Probl
 
 /// Returns the containers whose names and labels fit into the record, and the rest, which are the largest ones.
 ///
-/// A container is published completely or not at all. With only some of its labels, or without its group, it could
+/// A container is published completely or not at all. With only some of its labels, or without its namespace, it could
 /// match a selector that is meant to exclude it.
 fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachment>) {
-    let size = |one: &Attachment| -> usize {
-        let labels = one.labels.iter().flat_map(|(key, value)| [key, value]);
-        let pod = one.pod_name().into_iter().flat_map(|pod| [&pod.namespace, &pod.name]);
-        let network = one.pod.iter().map(|pod| &pod.network);
-        let aliases = one.registration.aliases.iter().chain(&one.registration.network);
-        let texts =
-            one.names.iter().chain(aliases).chain(labels).chain([&one.key.id]).chain(pod).chain(network);
-        texts.map(|text| LENGTH_PREFIX + text.len()).sum()
-    };
     let mut all: Vec<&Attachment> = containers.iter().collect();
     all.sort_by_cached_key(|one| size(one));
     let mut total = 0;
@@ -145,6 +148,23 @@ fn split_at_limits(containers: &Containers) -> (Vec<&Attachment>, Vec<&Attachmen
         total += size(one);
         size(one) <= CONTAINER_LIMIT && total <= HOST_LIMIT
     })
+}
+
+/// Returns the size of a container's names and labels in the record, in bytes.
+fn size(container: &Attachment) -> usize {
+    let labels = container.labels.iter().flat_map(|(key, value)| [key, value]);
+    let pod = container.pod_name().into_iter().flat_map(|pod| [&pod.namespace, &pod.name]);
+    let network = container.pod.iter().map(|pod| &pod.network);
+    let aliases = container.registration.aliases.iter().chain(&container.registration.network);
+    let texts = container
+        .names
+        .iter()
+        .chain(aliases)
+        .chain(labels)
+        .chain([&container.key.id])
+        .chain(pod)
+        .chain(network);
+    texts.map(|text| LENGTH_PREFIX + text.len()).sum()
 }
 
 #[cfg(test)]
@@ -156,6 +176,6 @@ mod tests {
         let error = checked(&["web".to_owned(), "web.example.com".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("'web.example.com'") && error.contains("letters, digits"), "{error}");
         let error = checked(&["db.bank".to_owned(), "db.shop".to_owned()]).unwrap_err().to_string();
-        assert!(error.contains("another group"), "{error}");
+        assert!(error.contains("another namespace"), "{error}");
     }
 }

@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use weft_api::selectable_labels;
+use weft_api::{ContainerLabels, selectable_labels};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Mesh, PeerName, RecordEntries};
 use weft_ipam::arbiter::Lease;
 
 use super::Containers;
 use super::attachments::{Attachment, LinkKey};
-use super::entries::{ContainerDetails, ContainerNames, Naming, Registered};
+use super::entries::{Container, Naming, Registered};
 use super::{names, published};
 use crate::peers::addresses::Addresses;
 
@@ -89,6 +89,7 @@ struct Former<'a> {
     mac: MacAddr,
     naming: Naming,
     names: names::Names,
+    labels: ContainerLabels,
 }
 
 impl<'a> Former<'a> {
@@ -96,14 +97,14 @@ impl<'a> Former<'a> {
     fn find(record: &'a RecordEntries, attachment: &Attachment) -> Option<Self> {
         let address = attachment.addresses.first()?.addr();
         record.get::<Lease>(&address).readable().filter(|lease| lease.since == attachment.since)?;
-        let is_same = |(_, naming): &(MacAddr, Naming)| {
-            naming.addresses.first().is_some_and(|first| first.addr() == address)
+        let is_same = |(_, container): &(MacAddr, Container)| {
+            let first = container.naming.as_ref().and_then(|naming| naming.addresses.first());
+            first.is_some_and(|first| first.addr() == address)
         };
-        let by_mac = record.get(&attachment.mac).readable().map(|naming| (attachment.mac, naming));
-        let (mac, naming) = by_mac.filter(is_same).or_else(|| record.readable().find(is_same))?;
-        let listed = record.get::<ContainerNames>(&mac).readable().into_iter().flat_map(|names| names.0);
-        let names = names::checked(&Vec::from_iter(listed)).ok()?;
-        Some(Self { record, mac, naming, names })
+        let by_mac = record.get(&attachment.mac).readable().map(|container| (attachment.mac, container));
+        let (mac, container) = by_mac.filter(is_same).or_else(|| record.readable().find(is_same))?;
+        let names = names::checked(&Vec::from_iter(container.names)).ok()?;
+        Some(Self { record, mac, naming: container.naming?, names, labels: container.labels })
     }
 
     /// Restores what the host veth does not show. One with a spoof check shows the MAC and all addresses.
@@ -117,10 +118,8 @@ impl<'a> Former<'a> {
     }
 
     fn restore_names(self, attachment: &mut Attachment) {
-        if let Some(details) = self.record.get::<ContainerDetails>(&self.mac).readable() {
-            attachment.labels = selectable_labels(&details.labels);
-        }
-        if let Some(Registered(registration)) = self.record.get(&self.mac).readable() {
+        attachment.labels = selectable_labels(&self.labels);
+        if let Some(Registered { registration, .. }) = self.record.get(&self.mac).readable() {
             attachment.registration = names::usable(registration);
         }
         attachment.names = self.names;

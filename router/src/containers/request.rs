@@ -63,8 +63,8 @@ impl AttachRequest {
     /// Validates the arguments of a CNI ADD call, in a cluster with this MTU.
     pub(crate) fn pod(add: &CniAdd, mtu: u32, settings: &Settings) -> Result<Self, ApiError> {
         let pod = checked_options(add, mtu, settings)?;
-        let group = add.pod.as_ref().map(|pod| pod.namespace.as_str());
-        let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, group)).collect();
+        let namespace = add.pod.as_ref().map(|pod| pod.namespace.as_str());
+        let names: Vec<String> = add.names.iter().map(|name| weft_api::full_name(name, namespace)).collect();
         let attachment = Attachment {
             key: add.name.clone().into(),
             netns: add.netns.clone(),
@@ -183,9 +183,9 @@ impl AttachRequest {
             host_mac: link.host_mac().map(|mac| mac.to_string()).unwrap_or_default(),
             mac: link.mac.to_string(),
             mtu: link.mtu,
-            addresses: link.addresses.iter().map(ToString::to_string).collect(),
-            gateway: gateway.map(|gateway| gateway.to_string()),
-            gateway6: gateways().find(IpAddr::is_ipv6).map(|gateway| gateway.to_string()),
+            addresses: link.addresses.clone(),
+            gateway,
+            gateway6: gateways().find(IpAddr::is_ipv6),
             routes: link.default_routes.iter().chain(&link.routes).map(cni_route).collect(),
         }))
     }

@@ -7,19 +7,27 @@ use weft_ipam::arbiter::Timestamp;
 use weft_schema::record as wire;
 
 use super::attachments::Pod;
-use super::entries::{ContainerDetails, ContainerNames, Naming, NotServing, Registered, Reservation};
+use super::entries::{Container, Naming, Registered, Reservation};
 
-weft_gossip::empty_schema!(NotServing);
-
-impl Schema for ContainerNames {
-    type Wire = wire::ContainerNames;
+impl Schema for Container {
+    type Wire = wire::Container;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { names: self.0.iter().cloned().collect() }
+        Self::Wire {
+            names: self.names.iter().cloned().collect(),
+            id: self.id.clone(),
+            labels: self.labels.clone(),
+            naming: self.naming.to_wire(),
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self(wire.names.into_iter().collect()))
+        Ok(Self {
+            names: wire.names.into_iter().collect(),
+            id: wire.id,
+            labels: wire.labels,
+            naming: Schema::from_wire(wire.naming)?,
+        })
     }
 }
 
@@ -31,32 +39,17 @@ impl Schema for Registered {
     type Wire = wire::Registration;
 
     fn to_wire(&self) -> Self::Wire {
-        let Registration { aliases, network, health, is_internal } = self.0.clone();
+        let Registration { aliases, network, health, is_internal } = self.registration.clone();
         let number = HEALTH.into_iter().zip(0..).find(|(known, _)| *known == health);
-        Self::Wire { aliases, network, is_internal, health: number.map_or(u32::MAX, |(_, number)| number) }
+        let health = number.map_or(u32::MAX, |(_, number)| number);
+        Self::Wire { aliases, network, health, cannot_serve: self.cannot_serve, is_internal }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
         let health = health.map_or(Health::Unknown, |(health, _)| health);
-        Ok(Self(Registration {
-            aliases: wire.aliases,
-            network: wire.network,
-            health,
-            is_internal: wire.is_internal,
-        }))
-    }
-}
-
-impl Schema for ContainerDetails {
-    type Wire = wire::ContainerDetails;
-
-    fn to_wire(&self) -> Self::Wire {
-        Self::Wire { id: self.id.clone(), labels: self.labels.clone() }
-    }
-
-    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { id: wire.id, labels: wire.labels })
+        let wire::Registration { aliases, network, cannot_serve, is_internal, .. } = wire;
+        Ok(Self { registration: Registration { aliases, network, health, is_internal }, cannot_serve })
     }
 }
 

@@ -126,7 +126,7 @@ impl Reloader {
         peers.retain(|peer| config.gateway || peer.transport() == TransportKind::Tcp);
         if peers != config.peers {
             config.peers.clone_from(&peers);
-            node.set_configured_peers(peers, config.resume, clock::now());
+            node.set_configured_peers(peers, clock::now());
         }
     }
 }

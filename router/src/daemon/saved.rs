@@ -32,7 +32,7 @@ pub(super) async fn restore(
     if loaded.bytes.is_none() && (only_joins || store.was_used() || resources.has_leftovers) {
         state.cluster_entries = EntryBatch::lost();
     }
-    let mut node_config = node_config(config, identity.clone(), &state, kernel)?;
+    let mut node_config = node_config(config, identity.clone(), &state, kernel);
     let found = kernel_findings(&resources.fastpath).await?;
     // This must be on disk before the reconciler gives the bridge a new MAC address.
     state.host.note_bridge(found.bridge_mac, identity.name());

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZero;
 
-use anyhow::Context as _;
 use rand::TryRng as _;
 use weft_api::Installation;
 use weft_dns::{NameServer, Zone};
 use weft_fastpath::nat::{HostPort, Protocol, Reserved};
 use weft_fastpath::{MacAddr, NativeRouting};
-use weft_gossip::{BootId, Entropy, Identity, Incarnation, MeshConfig, PeerName, Psk, Target};
+use weft_gossip::{BootId, Entropy, Identity, Incarnation, MeshConfig, PeerName, Psk};
 use weft_sleeve::io::capture::CaptureMode;
 use weft_sleeve::io::dataplane;
 use weft_sleeve::suite::{Suite, Suites};
@@ -23,7 +22,7 @@ use crate::peers::network::without_secret;
 use crate::store::State;
 use crate::store::io::{self as store, Loaded, Store};
 
-/// Decodes the saved state, increments the incarnation, and merges in the dial targets from the command line.
+/// Decodes the saved state, and increments the incarnation.
 pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, ConfigError> {
     let dir = config.state_dir.display();
     let mut state = loaded.state(&config.state_dir).map_err(|error| ConfigError(error.to_string()))?;
@@ -38,8 +37,6 @@ pub(super) fn next_state(config: &Config, loaded: &Loaded) -> Result<State, Conf
     }
     state.launch.cluster_id = state.launch.cluster_id.or(config.cluster_id);
     state.launch.incarnation += 1;
-    let given: Vec<String> = config.peers.iter().map(ToString::to_string).collect();
-    state.launch.adopt_targets(&given, config.resume);
     Ok(state)
 }
 
@@ -145,11 +142,7 @@ pub(super) fn node_config(
     identity: Identity,
     state: &State,
     kernel: KernelConfig,
-) -> anyhow::Result<NodeConfig> {
-    let mut targets = Vec::new();
-    for target in &state.launch.targets {
-        targets.push(target.parse::<Target>().with_context(|| format!("target {target}"))?);
-    }
+) -> NodeConfig {
     let mesh = MeshConfig {
         identity,
         cluster_id: state.launch.cluster_id,
@@ -164,7 +157,7 @@ pub(super) fn node_config(
         listen_port: config.ports.mesh,
         gateway: config.gateway.then_some(config.ports.mesh),
         discovery: config.discovery,
-        targets,
+        targets: config.peers.clone(),
         cluster_entries: weft_gossip::EntryBatch::default(),
         directory: Vec::new(),
     };
@@ -179,7 +172,7 @@ pub(super) fn node_config(
         plaintext: Plaintext::Within(config.trusted_subnets.clone()),
         suites: suites(config.cipher),
     };
-    Ok(NodeConfig {
+    NodeConfig {
         mesh,
         ipam,
         remove_after: config.remove_after,
@@ -192,7 +185,7 @@ pub(super) fn node_config(
         policies: crate::policy::PolicyStart::default(),
         mesh_entropy: entropy(),
         sleeve_entropy: entropy(),
-    })
+    }
 }
 
 /// Returns the source of random bytes for keys: the operating system.

@@ -10,17 +10,15 @@ use weft_ipam::published::{AllocatorSummary, Denial, Query};
 use weft_ipam::ring::Segment;
 use weft_schema::Kind;
 
-use crate::containers::entries::{
-    ContainerDetails, ContainerNames, Naming, NotServing, Registered, Reservation,
-};
+use crate::containers::entries::{Container, Registered, Reservation};
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
-    Endpoint, HostInstallation, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
-    Software, VxlanSource,
+    Endpoint, HostProblems, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter, Software,
+    VxlanSource,
 };
 use crate::peers::network::Network;
-use crate::policy::entries::{Denied, PolicySet, PolicyState};
+use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
 use crate::routes::entries::{RouteApproval, RoutedSubnet};
 use crate::vip::election::Candidate;
 use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
@@ -36,7 +34,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Offer => entry.reencode::<Offer>(),
         Kind::Endpoint => entry.reencode::<Endpoint>(),
         Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
-        Kind::ContainerNames => entry.reencode::<ContainerNames>(),
+        Kind::Container => entry.reencode::<Container>(),
         Kind::LinkQuality => entry.reencode::<LinkQuality>(),
         Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),
         Kind::AllocatorSummary => entry.reencode::<AllocatorSummary>(),
@@ -45,21 +43,18 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::Denial => entry.reencode::<Denial>(),
         Kind::RemoveAfter => entry.reencode::<RemoveAfter>(),
         Kind::RemovalVote => entry.reencode::<RemovalVote>(),
-        Kind::PolicySet => entry.reencode::<PolicySet>(),
+        Kind::AppliedPolicy => entry.reencode::<AppliedPolicy>(),
         Kind::Published => entry.reencode::<Published>(),
         Kind::Egress => entry.reencode::<Egress>(),
         Kind::Candidate => entry.reencode::<Candidate>(),
         Kind::Inquiry => entry.reencode::<Inquiry>(),
         Kind::EgressUsers => entry.reencode::<EgressUsers>(),
-        Kind::ContainerDetails => entry.reencode::<ContainerDetails>(),
         Kind::Denied => entry.reencode::<Denied>(),
         Kind::Reservation => entry.reencode::<Reservation>(),
         Kind::PolicyState => entry.reencode::<PolicyState>(),
         Kind::VxlanSource => entry.reencode::<VxlanSource>(),
-        Kind::Naming => entry.reencode::<Naming>(),
-        Kind::NotServing => entry.reencode::<NotServing>(),
         Kind::Lease => entry.reencode::<Lease>(),
-        Kind::HostInstallation => entry.reencode::<HostInstallation>(),
+        Kind::HostProblems => entry.reencode::<HostProblems>(),
         Kind::Software => entry.reencode::<Software>(),
         Kind::Registration => entry.reencode::<Registered>(),
         Kind::ContainerMtu => entry.reencode::<ContainerMtu>(),
@@ -71,8 +66,12 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
 /// Reports the records and cluster entries that this router cannot read.
 pub(super) fn problems(network: &Network) -> impl Iterator<Item = Problem> {
     let records = network.mesh.records().filter_map(|record| unreadable_record(network, record));
-    let entries = network.mesh.cluster_entries().in_force().filter_map(unreadable_cluster_entry);
-    records.take(REPORT_LIMIT).chain(entries.take(REPORT_LIMIT))
+    records.take(REPORT_LIMIT).chain(unreadable_cluster_entries(network))
+}
+
+/// Reports the cluster entries that this router cannot read.
+pub(crate) fn unreadable_cluster_entries(network: &Network) -> impl Iterator<Item = Problem> {
+    network.mesh.cluster_entries().in_force().filter_map(unreadable_cluster_entry).take(REPORT_LIMIT)
 }
 
 /// A record entry of an unknown kind is no problem: it describes its owner, and asks nothing of this router.
@@ -96,7 +95,7 @@ fn unreadable_record(network: &Network, record: &Record) -> Option<Problem> {
 
 /// A cluster entry is configuration, so one of an unknown kind is a problem too. Policies have a problem of their own.
 fn unreadable_cluster_entry(entry: &ClusterEntry) -> Option<Problem> {
-    let raw = entry.raw().filter(|raw| raw.kind != PolicySet::KIND)?;
+    let raw = entry.raw().filter(|raw| raw.kind != AppliedPolicy::KIND)?;
     if matches!(reencode(raw), Some(Ok(_))) {
         return None;
     }

@@ -30,7 +30,7 @@ use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
 use crate::store::Durability;
 
-/// The longest time that a call waits for the reachable hosts to enforce the policy sets.
+/// The longest time that a call waits for the reachable hosts to enforce the applied policies.
 const LAGGING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a successful call. The variant determines when the reply is sent.
@@ -87,7 +87,7 @@ impl Calls<'_> {
             Request::PeerRemove { name, force } => self.decide(|peers, now| peers.remove(name, *force, now)),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerResolve { name } => {
-                Ok(Now(Response::Done(vec![self.peers.resolve(name)?.to_string()])))
+                Ok(Now(Response::PeerName(self.peers.resolve(name)?.to_string())))
             }
             Request::PeerAuthorize => self.decide(Peers::authorize_pending),
             Request::TokenIssue { ttl_ms, reusable, admin } => self.issue_token(*ttl_ms, *reusable, *admin),
@@ -133,7 +133,7 @@ impl Calls<'_> {
             Request::PolicyDrops => Ok(Now(Response::Denied(self.local.denials.all(&self.peers.network)))),
             Request::PolicyVerify => self.verify_policies(),
             Request::PolicyShow => Ok(self.show_policies()),
-            Request::PolicySet { name } => self.policy_set(name),
+            Request::AppliedPolicies => self.applied_policies(),
             Request::PolicyTest { from, to, port } => self.test_policies(from, to, port),
             Request::Stop => Ok(Success::Stop),
             Request::Reset { force: true } => Ok(Success::Leave),
@@ -199,8 +199,8 @@ impl Calls<'_> {
     }
 
     fn forget_targets(&mut self, peers: &[String]) -> Attempt {
-        self.peers.forget_targets(peers, self.now)?;
-        Ok(self.save(done()))
+        let notes = self.peers.forget_targets(peers, self.now)?;
+        Ok(self.save(Response::Done(notes)))
     }
 
     fn remove_lost_peers(&mut self, names: &[String]) -> Attempt {
@@ -211,6 +211,7 @@ impl Calls<'_> {
 
     /// Detaches all interfaces of a container id. A namespace that no longer exists is matched by its path.
     fn detach(&mut self, id: Option<String>, netns: &str, inode: Option<u64>) -> Attempt {
+        let name = id.as_deref().unwrap_or(netns).to_owned();
         let id = id.or(inode.map(weft_api::attachment_id));
         let is_meant = |one: &Attachment| id.as_ref().map_or(one.netns == netns, |id| one.key.id == *id);
         if !self.local.containers.detach(is_meant, &mut self.peers.addresses, self.now).is_empty() {
@@ -220,7 +221,6 @@ impl Calls<'_> {
             let id = &other.key.id;
             return reject(format!("{netns} is attached under the id {id}: use --id {id}"));
         }
-        let name = id.as_deref().unwrap_or(netns);
         let text = format!("nothing is attached as {name}; `weft status attachments` lists the attachments");
         Ok(Success::Saved(Response::Done(vec![text])))
     }
@@ -390,7 +390,7 @@ impl Calls<'_> {
             self.durability.change();
         }
         Ok(if policies.is_some() {
-            Success::Applied(Pending::Policies(Vec::new()))
+            Success::Applied(Pending::Policies(done()))
         } else {
             Success::Now(done())
         })
@@ -426,14 +426,14 @@ impl Calls<'_> {
         Success::Now(Response::Policies(self.local.policies.resolved().views(&self.local.workloads())))
     }
 
-    /// Returns a policy set. The client builds the next version on it, so an outdated one would lose policies.
-    fn policy_set(&self, name: &str) -> Attempt {
-        // The caller edits this set and writes it back, which must not erase policies that this router has not seen.
+    /// Returns the applied policies. A backup or a removal must not miss those that this router has yet to receive.
+    fn applied_policies(&self) -> Attempt {
         if self.peers.network.is_catching_up() || !self.peers.network.mesh.startup().stage.has_entries() {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
-        let sets = self.local.policies.sets();
-        Ok(Success::Now(Response::PolicySet { entries: sets.ids(name), policies: sets.applied(name)? }))
+        let policies = self.local.policies.applied().current();
+        let are_lost = self.local.policies.known_hash().is_none();
+        Ok(Success::Now(Response::AppliedPolicies { policies, are_lost }))
     }
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {

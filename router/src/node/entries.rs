@@ -10,22 +10,22 @@ use super::calls::{Attempt, Calls, Success};
 use crate::api::{Failure, done};
 use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
 use crate::routes::entries::RouteApproval;
 use crate::vip::entries::{Egress, Published};
 
 impl Calls<'_> {
-    /// Validates a change of cluster entries as a whole, and gossips it.
+    /// Validates a change of cluster entries as a whole, and gossips the entries that differ.
     pub(super) fn set_cluster_entries(&mut self, texts: &[String]) -> Attempt {
-        let entries = decode(texts)?;
+        let mut entries = decode(texts)?;
         self.check_is_admin()?;
         self.wait_for_sync()?;
         let mut policies = BTreeMap::new();
         let mut lines = Vec::new();
         for entry in &entries {
-            if let Some((id, set)) = entry.read::<PolicySet>() {
-                policies.insert(id, set.into_result().map_err(|_| unreadable())?);
+            if let Some((id, policy)) = entry.read::<AppliedPolicy>() {
+                policies.insert(id, policy.into_result().map_err(|_| unreadable())?);
             } else if let Some(((address, _), to)) = entry.read::<Published>() {
                 let to = to.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(to.map(|to| (address.ip(), to.name)))?);
@@ -36,12 +36,21 @@ impl Calls<'_> {
                 return Err(unreadable().into());
             }
         }
-        lines.extend(self.local.policies.sets().check(&policies, &self.local.workloads())?);
-        self.peers.network.mesh.set_cluster_entries(entries, self.now).map_err(refused)?;
-        if policies.is_empty() {
-            return Ok(Success::applied(Response::Done(lines)));
+        lines.extend(self.local.policies.applied().check(&policies, &self.local.workloads())?);
+        let mesh = &mut self.peers.network.mesh;
+        // A router that lacks entries cannot tell that a tombstone deletes nothing.
+        if self.local.policies.known_hash().is_some() {
+            entries.retain(|entry| mesh.cluster_entries().is_changed_by(entry));
         }
-        Ok(Success::Applied(Pending::Policies(lines)))
+        let changed = !entries.is_empty();
+        if changed {
+            mesh.set_cluster_entries(entries, self.now).map_err(refused)?;
+        }
+        let response = Response::Written { changed, messages: lines };
+        if policies.is_empty() {
+            return Ok(Success::applied(response));
+        }
+        Ok(Success::Applied(Pending::Policies(response)))
     }
 
     /// Fails if one of these entries, which were submitted to this router, has lost against a concurrent write.
@@ -68,8 +77,8 @@ impl Calls<'_> {
         let mut lines = Vec::new();
         if !self.local.names.has(&name) {
             lines.push(format!("no container is called {name} yet"));
-            if let Some(full) = self.local.names.in_a_group(&name) {
-                lines.push(format!("to name a container of a group or Compose project, write {full}"));
+            if let Some(full) = self.local.names.in_a_namespace(&name) {
+                lines.push(format!("to name a container in a namespace, write {full}"));
             }
         }
         Ok(lines)

@@ -21,7 +21,7 @@ use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::docker::DockerPlugin;
 use crate::containers::index::NameIndex;
 use crate::containers::reservations::Reservations;
-use crate::containers::{AttachRequest, Containers, names};
+use crate::containers::{AttachRequest, Containers};
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
@@ -95,7 +95,7 @@ impl LocalHost {
         }
     }
 
-    /// Adds a container once its policies are known. Returns the link for the reconciler to create.
+    /// Adds a container. Returns the link for the reconciler to create.
     pub(super) fn add_container(
         &mut self,
         call: &Call,
@@ -104,7 +104,7 @@ impl LocalHost {
         outputs: &mut VecDeque<Output>,
         now: Instant,
     ) -> Result<ContainerLink, Failure> {
-        self.check_policies_known(&request, now - call.since, peers, now)?;
+        self.check_pod_is_confirmed(&request, now - call.since)?;
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
@@ -117,15 +117,9 @@ impl LocalHost {
         }
     }
 
-    /// Checks that the container's policies are known, so that it can talk once it is attached. If not, the router
-    /// retries the call until its timeout. A pod's runtime gets the error after `POLICIES_TIMEOUT`.
-    fn check_policies_known(
-        &self,
-        request: &AttachRequest,
-        waited: Duration,
-        peers: &mut Peers,
-        now: Instant,
-    ) -> Result<(), Failure> {
+    /// Checks that `weft-kube` has sent a pod's policies, so that it can talk once it is attached. If not, the router
+    /// retries the call, and the runtime gets the error after `POLICIES_TIMEOUT`.
+    fn check_pod_is_confirmed(&self, request: &AttachRequest, waited: Duration) -> Result<(), Failure> {
         let may_wait = waited < POLICIES_TIMEOUT;
         if let Some(pod) = request.attachment.pod_name()
             && !self.policies.lets_start(pod, request.pod_uid.as_deref())
@@ -134,22 +128,6 @@ impl LocalHost {
                 "the network policies of pod {pod} are not known yet; if this lasts, read the log of weft-kube on this node"
             );
             return Err(if may_wait { Failure::NotYet(text) } else { ApiError::not_now(text).into() });
-        }
-        // Pods get their policies from `weft-kube`; other containers get them by gossip.
-        let is_pod = request.attachment.pod_name().is_some() && self.policies.has_kubernetes();
-        if is_pod {
-            return Ok(());
-        }
-        if let Some(wait) = self.policies.missing_sets(names::group(&request.attachment.names)) {
-            // A router without a ring names the peers that it waits for, and may have to start an election.
-            if let Some(allocator) = &mut peers.addresses.allocator {
-                allocator.prime(now)?;
-            }
-            return Err(Failure::NotYet(format!("{}; {}", wait.reason(), wait.advice(&peers.network))));
-        }
-        // The policies may have changed while this router was stopped, and inherited rules admit no new container.
-        if peers.network.is_catching_up() || self.policies.may_inherit() {
-            return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
         }
         Ok(())
     }
@@ -262,7 +240,7 @@ impl LocalHost {
         }
     }
 
-    /// Logs the changed cluster entries, and reloads reservations, VIPs and policy sets from them.
+    /// Logs the changed cluster entries, and reloads reservations, VIPs and applied policies from them.
     pub(super) fn reload_cluster_entries(
         &mut self,
         changes: &ClusterChanges,

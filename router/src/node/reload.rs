@@ -29,16 +29,15 @@ impl Node {
             || network.peers_with_previous_key(now).iter().any(|peer| network.mesh.reaches(peer.name))
     }
 
-    /// Replaces the configured peers. Targets from `weft peer add` stay; with `resume`, all targets do.
-    pub fn set_configured_peers(&mut self, peers: Vec<Target>, resume: bool, now: Instant) {
+    /// Replaces the configured peers. Targets from `weft peer add` stay.
+    pub fn set_configured_peers(&mut self, peers: Vec<Target>, now: Instant) {
         let network = &mut self.peers.network;
-        let given = peers.iter().map(ToString::to_string).collect();
-        let before = std::mem::replace(&mut network.joining.launched_with, given);
-        let mut dropped = network.mesh.targets();
-        dropped.retain(|target| !resume && before.contains(&target.to_string()) && !peers.contains(target));
+        let mut dropped = std::mem::replace(&mut network.joining.configured, peers.clone());
+        dropped.retain(|target| !peers.contains(target) && !network.joining.added.contains(target));
         network.mesh.forget_targets(&dropped, now);
         network.mesh.add_targets(peers, now);
         self.peers.addresses.peers_changed(&[].into(), &network.mesh, now);
+        self.reporter.inputs_changed(now);
         self.durability.change();
         self.last_input = Some(now);
     }

@@ -448,6 +448,7 @@ mod docker;
 mod host;
 mod leases;
 mod membership;
+mod metrics;
 mod names;
 mod pod_updates;
 mod pods;

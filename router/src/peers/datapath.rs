@@ -286,6 +286,7 @@ impl Datapaths {
         }
         let choice = peer.choose(&self.local);
         if choice != peer.choice {
+            tracing::debug!(peer = %name, datapath = ?choice.datapath, reason = choice.reason.to_string(), "datapath chosen");
             peer.choice = choice;
             self.outputs.push_back(DatapathOutput::Changed { peer: name });
         }

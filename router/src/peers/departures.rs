@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use weft_api::{ApiError, Response};
+use weft_api::{ApiError, RemovedPeer, Response};
 use weft_gossip::PeerName;
 use weft_ipam::Allocator;
 
@@ -62,7 +62,14 @@ impl Peers {
             Some(_) => format!("it can come back; to lock it out, {}", self.network.admin_advice(now)),
             None => self.network.why_an_admin_returns(),
         };
-        let removed = Response::Done(vec![self.removal_line(peer), how_to_lock_out]);
+        let removed = Response::Removed {
+            peer: RemovedPeer {
+                name: peer.to_string(),
+                nickname: self.network.nickname(peer),
+                locked_out: false,
+            },
+            messages: vec![self.removal_line(peer), how_to_lock_out],
+        };
         // The other routers accept a member's tombstone only from a majority, so `--force` cannot skip the vote there.
         if force && (mesh.can_sign() || !is_known) {
             self.evict(peer, now);
@@ -100,7 +107,8 @@ impl Peers {
                 admin.nickname
             )
         }));
-        Ok(Response::Done(lines))
+        let peer = RemovedPeer { name: peer.to_string(), nickname: nickname.to_owned(), locked_out: true };
+        Ok(Response::Removed { peer, messages: lines })
     }
 
     /// Removes each peer in `names` that a majority has lost. On the first attempt (`is_first`), also starts a liveness

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weft_api::{Code, PeerProblem, Severity};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Incarnation, PeerName, Record, RecordEntry};
 use weft_schema::Kind;
@@ -121,11 +122,36 @@ impl RecordEntry for Software {
     type Id = ();
 }
 
-/// How a router is run, so that its peers can name the right commands for it.
-#[derive(Debug)]
-pub struct HostInstallation(pub weft_api::Installation);
+/// The codes of a host's own problems, causes first. A router that is still starting has no such entry.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct HostProblems {
+    /// The codes of the errors.
+    pub errors: Vec<String>,
+    /// The codes of the warnings.
+    pub warnings: Vec<String>,
+}
 
-impl RecordEntry for HostInstallation {
-    const KIND: u16 = Kind::HostInstallation as u16;
+impl HostProblems {
+    /// The most codes that are read from a record.
+    const LIMIT: usize = 32;
+    /// The most bytes in a code.
+    const CODE_LIMIT: usize = 40;
+
+    /// Returns the problems in a record. A code of a later version keeps its name, if that has the form of a code.
+    pub(crate) fn of(record: &Record) -> Vec<PeerProblem> {
+        let Self { errors, warnings } = record.entries.get(&()).readable().unwrap_or_default();
+        let errors = errors.into_iter().map(|code| (code, Severity::Error));
+        let warnings = warnings.into_iter().map(|code| (code, Severity::Warning));
+        let problems = errors.chain(warnings).take(Self::LIMIT).map(|(code, severity)| {
+            let is_code = (1..=Self::CODE_LIMIT).contains(&code.len())
+                && code.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+            PeerProblem { code: if is_code { code } else { Code::Unknown.to_string() }, severity }
+        });
+        problems.collect()
+    }
+}
+
+impl RecordEntry for HostProblems {
+    const KIND: u16 = Kind::HostProblems as u16;
     type Id = ();
 }

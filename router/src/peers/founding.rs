@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::Response;
+use weft_api::{Founded, Response};
 use weft_gossip::ClusterId;
 
 use super::Peers;
@@ -24,11 +24,17 @@ impl Peers {
         }
         let was_member = self.network.mesh.cluster_id().is_some();
         let (id, taken) = self.found(now);
-        Ok(Response::Done(vec![match (was_member, taken) {
+        let message = match (was_member, taken) {
             (false, _) => format!("founded the cluster {id}"),
             (true, 0) => format!("nothing to do: the cluster {id} exists"),
             (true, _) => format!("this host now owns the {taken} addresses that had no owner"),
-        }]))
+        };
+        Ok(Response::Founded(Founded {
+            cluster_id: id.to_string(),
+            role: self.network.role(self.settings.me),
+            changed: !was_member || taken > 0,
+            messages: vec![message],
+        }))
     }
 
     /// Founds a cluster on this router alone, unless it belongs to one, and takes every address that has no owner.
@@ -55,6 +61,6 @@ impl Network {
 
     /// Returns [`Self::joining_advice`] for a router that lacks the ring or the cluster entries.
     pub(crate) fn founding_advice(&self) -> String {
-        self.joining_advice(&format!("run `{}`", self.host(self.mesh.name()).weft(["found"])))
+        self.joining_advice(&format!("run `{}`", self.host().weft(["found"])))
     }
 }

@@ -37,7 +37,7 @@ use weft_sleeve::dataplane::Command;
 
 use super::Output;
 use super::datapath::{self, Peer};
-use super::entries::{Endpoint, HostInstallation, MulticastGroups};
+use super::entries::{Endpoint, MulticastGroups};
 use crate::config::Settings;
 use crate::reconcile::UpdateTracker;
 pub(crate) use forwarding::Forwarding;
@@ -102,11 +102,11 @@ impl Network {
         settings: Arc<Settings>,
         mesh: Mesh,
         forwarding: Forwarding,
-        launched_with: Vec<String>,
+        joining: Joining,
         now: Instant,
     ) -> Self {
         let mut network = Self {
-            joining: Joining { launched_with },
+            joining,
             gateways: Vec::new(),
             locator: Locator::new(&mesh),
             settings,
@@ -433,11 +433,9 @@ impl Network {
         sites
     }
 
-    /// Returns a router's host, for the commands of a remedy.
-    pub(crate) fn host(&self, peer: PeerName) -> Host {
-        let entry = self.mesh.record_entries(peer).and_then(|entries| entries.get(&()).readable());
-        let installation = entry.map(|HostInstallation(installation)| installation).unwrap_or_default();
-        Host { nickname: self.nickname(peer), installation }
+    /// Returns this host, for the commands of a remedy.
+    pub(crate) fn host(&self) -> &Host {
+        &self.settings.host
     }
 
     /// Returns a router's nickname, or its name if its record is unknown.

@@ -1,6 +1,5 @@
 //! Converts the entries about routers, datapaths and endpoints to and from their messages.
 
-use weft_api::Installation;
 use weft_fastpath::MacAddr;
 use weft_gossip::Incarnation;
 use weft_gossip::schema::{Schema, Unreadable};
@@ -9,8 +8,8 @@ use weft_sleeve::suite::Suites;
 
 use super::datapath::{Fastpath, Offer, Plaintext};
 use super::entries::{
-    Endpoint, HostInstallation, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
-    Software, VxlanSource,
+    Endpoint, HostProblems, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter, Software,
+    VxlanSource,
 };
 
 weft_gossip::empty_schema!(RelayedPeer);
@@ -27,31 +26,15 @@ impl Schema for Software {
     }
 }
 
-impl Schema for HostInstallation {
-    type Wire = wire::HostInstallation;
+impl Schema for HostProblems {
+    type Wire = wire::HostProblems;
 
     fn to_wire(&self) -> Self::Wire {
-        let installation = match self.0.clone() {
-            Installation::Service => wire::Installation::Service(()),
-            Installation::DaemonSet { namespace, pod } => {
-                wire::Installation::DaemonSet(wire::PodName { namespace, name: pod })
-            }
-            Installation::Manual { pid, socket } => wire::Installation::Manual(wire::Process { pid, socket }),
-        };
-        Self::Wire { installation: Some(installation) }
+        Self::Wire { errors: self.errors.clone(), warnings: self.warnings.clone() }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self(match wire.installation {
-            // An unknown installation only affects the commands in remedies.
-            Some(wire::Installation::Service(())) | None => Installation::Service,
-            Some(wire::Installation::DaemonSet(pod)) => {
-                Installation::DaemonSet { namespace: pod.namespace, pod: pod.name }
-            }
-            Some(wire::Installation::Manual(process)) => {
-                Installation::Manual { pid: process.pid, socket: process.socket }
-            }
-        }))
+        Ok(Self { errors: wire.errors, warnings: wire.warnings })
     }
 }
 

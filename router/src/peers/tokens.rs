@@ -65,12 +65,9 @@ impl Peers {
     pub(crate) fn authorize_pending(&mut self, now: Instant) -> Result<Response, Failure> {
         let network = &mut self.network;
         let peers = network.mesh.authorize_pending(now).map_err(|error| network.admin_failure(error, now))?;
-        if peers.is_empty() {
-            return Ok(Response::Done(vec!["nothing to do: no host waits for its authorization".to_owned()]));
-        }
-        Ok(Response::Done(
-            peers.iter().map(|peer| format!("authorized {} ({peer})", network.nickname(*peer))).collect(),
-        ))
+        let hosts =
+            peers.iter().map(|peer| JoinedHost { name: peer.to_string(), nickname: network.nickname(*peer) });
+        Ok(Response::Authorized(hosts.collect()))
     }
 
     /// Gives the mesh the keys of a token. The first decides; a second is for peers that lack the new secret.

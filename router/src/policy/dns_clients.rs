@@ -8,7 +8,7 @@ use weft_dns::{Client, Clients};
 use super::PolicyEngine;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
-use crate::containers::names::group;
+use crate::containers::names::namespace;
 
 /// Tracks whether the DNS server's list of clients is current.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl DnsClients {
                 network: attachment.registration.network.clone(),
                 awaits_names: attachment.awaits_docker(),
                 awaits_policies: pod.is_some_and(|pod| !engine.knows(pod)),
-                group: group(names).or(pod.map(|pod| pod.namespace.as_str())).map(str::to_owned),
+                namespace: namespace(names).or(pod.map(|pod| pod.namespace.as_str())).map(str::to_owned),
             }
         };
         Some(Clients::new(containers.connected().map(client), Arc::clone(policies)))

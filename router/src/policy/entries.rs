@@ -1,45 +1,48 @@
-//! The cluster entry that holds a set of policies, and the record entries about their enforcement.
+//! The cluster entry that holds a policy, and the record entries about their enforcement.
 
-use weft_api::{DEFAULT_POLICY_SET, DeniedConnection};
+use weft_api::DeniedConnection;
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_gossip::{Record, RecordEntry};
-use weft_policy::namespace_of;
+use weft_policy::{Object, namespace_name};
 use weft_schema::{Kind, record as wire};
 
-/// Network policies that are replaced together: a list of [`weft_policy::Object`] as JSON.
-///
-/// A named set is one entry, because each `weft policy apply --name` defines all of it. The files of the default set add
-/// up, so each of its policies is an entry.
+/// One `NetworkPolicy` from `weft policy apply`: an [`Object`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PolicySet(pub String);
+pub struct AppliedPolicy(pub String);
 
-impl PolicySet {
-    /// Returns the ID of the entry for one policy of the default set. An empty namespace is `default`.
+impl AppliedPolicy {
+    /// The ID of no policy. Its tombstone tells the routers that have lost their policies that there are none.
+    pub const NONE: &str = "none";
+
+    /// Returns the ID of a policy's entry, `NAMESPACE/NAME`. An empty namespace is `default`.
     #[must_use]
     pub fn id_of(namespace: &str, name: &str) -> String {
-        match namespace_of(Some(namespace)) {
-            "" => format!("{DEFAULT_POLICY_SET}/{name}"),
-            namespace => format!("{DEFAULT_POLICY_SET}/{namespace}/{name}"),
-        }
+        format!("{}/{name}", namespace_name(namespace))
     }
 }
 
-impl RecordEntry for PolicySet {
-    const KIND: u16 = Kind::PolicySet as u16;
+impl From<&Object> for AppliedPolicy {
+    fn from(policy: &Object) -> Self {
+        Self(serde_json::to_string(policy).expect("all maps have string keys"))
+    }
+}
+
+impl RecordEntry for AppliedPolicy {
+    const KIND: u16 = Kind::AppliedPolicy as u16;
     const LARGE: bool = true;
-    /// The name of a set, or the result of [`PolicySet::id_of`].
+    /// The result of [`AppliedPolicy::id_of`].
     type Id = String;
 }
 
 /// The hash of the IDs and values of all policy entries, readable or not.
 pub type PolicyHash = u64;
 
-/// The policy sets that a router has, and those that its kernel enforces.
+/// The applied policies that a router has, and those that its kernel enforces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PolicyState {
-    /// The router's sets; `None` while it does not know those of the cluster.
+    /// The router's policies; `None` while it does not know those of the cluster.
     pub known: Option<PolicyHash>,
-    /// The sets that are both in the kernel and on disk; `None` if the kernel rejected the rules or has none yet, or
+    /// The policies that are both in the kernel and on disk; `None` if the kernel rejected the rules or has none yet, or
     /// if the router cannot read a policy.
     pub enforced: Option<PolicyHash>,
     /// Whether the router cannot read one of its policies.
@@ -67,8 +70,8 @@ impl RecordEntry for Denied {
     type Id = u64;
 }
 
-impl Schema for PolicySet {
-    type Wire = wire::PolicySet;
+impl Schema for AppliedPolicy {
+    type Wire = wire::AppliedPolicy;
 
     fn to_wire(&self) -> Self::Wire {
         Self::Wire { json: self.0.clone() }

@@ -1,4 +1,4 @@
-//! Finds the hosts whose kernels do not enforce this router's policy sets, by the hashes in their records.
+//! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in their records.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::peers::network::Network;
 /// The most hosts that a message names. `weft status -o json` lists all.
 const NAMED: usize = 10;
 
-/// The hosts that enforce other policy sets than this router has, or none. This host can be one of them.
+/// The hosts that enforce other applied policies than this router has, or none. This host can be one of them.
 #[derive(Debug, Default)]
 pub(crate) struct Lagging(Vec<Host>);
 

@@ -8,7 +8,7 @@ use weft_ipam::arbiter::{self, Lease};
 use weft_policy::{Leases, Lessee};
 
 use crate::config::Settings;
-use crate::containers::entries::Naming;
+use crate::containers::entries::{Container, Naming};
 use crate::peers::network::Network;
 
 /// Returns the leases that a router has won. IPv6 addresses are derived from those, because the record could list any.
@@ -17,7 +17,8 @@ pub(super) fn read(peer: PeerName, network: &Network, settings: &Settings) -> Op
     let entries = network.mesh.record_entries(peer)?;
     let is_local = peer == settings.me;
     let mut pods = BTreeMap::<Ipv4Addr, String>::new();
-    for (_, Naming { addresses, pod, .. }) in entries.readable::<Naming>() {
+    for Naming { addresses, pod, .. } in entries.readable::<Container>().filter_map(|(_, entry)| entry.naming)
+    {
         let Some(name) = pod.and_then(|pod| pod.name) else { continue };
         pods.extend(addresses.iter().map(|net| (net.addr(), name.to_string())));
     }

@@ -7,15 +7,15 @@ use weft_api::{Code, DNS_ADDRESS, Installation, Problem};
 use weft_fastpath::{HostAccess, Member};
 
 use super::LocalContainer;
+use super::applied::AppliedPolicies;
 use super::kubernetes::Kubernetes;
-use super::sets::PolicySets;
 use crate::containers::names;
 use crate::peers::network::Network;
 
 /// The most containers that one message names.
 const NAMED: usize = 3;
 
-/// How much of a container's identity (its names, group and labels) the router has.
+/// How much of a container's identity (its names, namespace and labels) the router has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Identification {
     Final,
@@ -31,9 +31,9 @@ pub(super) enum Identification {
 /// What a container without a permit waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Wait {
-    /// The policy sets, from a peer.
+    /// The applied policies, from a peer.
     Peer,
-    /// The policy sets that the kernel enforced, and that no router has any more.
+    /// The applied policies that the kernel enforced, and that no router has any more.
     LostPolicies,
     /// A version of a policy that this router can read.
     Readable,
@@ -61,7 +61,7 @@ impl Wait {
 
     /// Says what ends the wait. Only the owner of a container knows its names, and a guess could open it.
     pub(crate) fn advice(self, network: &Network) -> String {
-        let host = network.host(network.mesh.name());
+        let host = network.host();
         match (self, &host.installation) {
             (Self::Peer, _) => network.founding_advice(),
             (Self::LostPolicies, _) => {
@@ -110,17 +110,17 @@ fn permit(Identified(container): &Identified<'_>, KnownPolicies(endpoints): Know
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Endpoints {
     pub(super) kubernetes: Option<u32>,
-    pub(super) sets: Option<u32>,
+    pub(super) applied: Option<u32>,
 }
 
 /// Everything that the decision depends on.
 pub(super) struct Admission<'a> {
-    /// What the router waits for if it lacks the policy sets.
-    pub(super) missing_sets: Option<Wait>,
+    /// What the router waits for if it lacks the applied policies.
+    pub(super) missing_applied: Option<Wait>,
     /// Whether the cluster has ever had a policy.
     pub(super) had_policy: bool,
     pub(super) kubernetes: &'a Kubernetes,
-    pub(super) sets: &'a PolicySets,
+    pub(super) applied: &'a AppliedPolicies,
     /// Whether any source has a policy at the moment.
     pub(super) has_policies: bool,
 }
@@ -160,13 +160,13 @@ impl Admission<'_> {
         if lacks_all || lacks_pod || self.kubernetes.has_only_unreadable() {
             return Err(Wait::Kubernetes);
         }
-        // Policy sets do not select pods. A running container that the kernel never restricted stays as it is.
-        if let Some(wait) = self.missing_sets.filter(|_| self.had_policy && !is_pod) {
+        // Applied policies do not select pods. A running container that the kernel never restricted stays as it is.
+        if let Some(wait) = self.missing_applied.filter(|_| self.had_policy && !is_pod) {
             return Err(wait);
         }
-        if !is_pod && self.sets.miss_policy_for(names::group(&container.names)) {
+        if !is_pod && self.applied.miss_policy_for(names::namespace(&container.names)) {
             return Err(Wait::Readable);
         }
-        Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.sets).collect()))
+        Ok(KnownPolicies(endpoints.kubernetes.into_iter().chain(endpoints.applied).collect()))
     }
 }

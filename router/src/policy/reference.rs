@@ -4,11 +4,11 @@ use weft_fastpath::BridgeName;
 use weft_policy::{Objects, Pod};
 
 use super::remote::built_in_labels;
-use super::{PolicyEngine, Workloads, sets};
+use super::{PolicyEngine, Workloads, applied};
 use crate::containers::index::Listed;
 
 impl PolicyEngine {
-    /// Whether the rules are those that the policy sets give if every container is resolved by itself, without
+    /// Whether the rules are those that the applied policies give if every container is resolved by itself, without
     /// identities. The policies of Kubernetes are left out.
     pub(crate) fn matches_full_computation(&self, bridge: &BridgeName, workloads: &Workloads<'_>) -> bool {
         let remote = |container: &Listed| {
@@ -16,10 +16,10 @@ impl PolicyEngine {
             let own = labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
             let built_in = built_in_labels(id.as_deref(), &named.names);
             let addresses = named.addresses.iter().copied().collect();
-            Pod::container(container.shown(), named.group(), built_in, &own, addresses)
+            Pod::container(container.shown(), named.namespace(), built_in, &own, addresses)
         };
-        let pods = workloads.here.iter().map(sets::pod).chain(workloads.names.elsewhere().map(remote));
-        let policies = Objects::of_containers(pods.collect(), self.sets.enforced()).resolve();
+        let pods = workloads.here.iter().map(applied::pod).chain(workloads.names.elsewhere().map(remote));
+        let policies = Objects::of_containers(pods.collect(), self.applied.enforced()).resolve();
         let (enforcement, _) =
             self.compile(policies, vec![None; workloads.here.len()], Some(0), bridge, workloads);
         enforcement.has_same_tables(&self.enforcement)

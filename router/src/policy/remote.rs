@@ -54,11 +54,11 @@ impl RemoteContainers {
 
     fn attributes(&self, Listed { id, labels, named, .. }: &Listed) -> Attributes {
         let all = labels.iter().chain(built_in_labels(id.as_deref(), &named.names));
-        self.identities.attributes(namespace_of(named.group()), all, labels.ports())
+        self.identities.attributes(namespace_of(named.namespace()), all, labels.ports())
     }
 }
 
-/// Returns the labels that every container has: `id`, and `name` for each of its names, with and without the group.
+/// Returns the labels that every container has: `id`, and `name` for each of its names, with and without the namespace.
 pub(super) fn built_in_labels<'a>(
     id: Option<&'a str>,
     names: &'a [String],

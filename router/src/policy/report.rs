@@ -17,20 +17,24 @@ impl PolicyEngine {
     }
 
     /// Returns the policy checks of `weft doctor`. `result` is the reconciler's status for the policy tables, and
-    /// `is_ready` says whether containers can be attached.
+    /// `is_blocked` says whether another problem makes the router unready.
     pub(crate) fn doctor(
         &self,
         result: Option<Result<(), String>>,
-        is_ready: bool,
+        is_blocked: bool,
         now: Timestamp,
         network: &Network,
     ) -> Vec<Finding> {
         // A router that cannot attach containers yet already reports the peers that it waits for.
-        let knowledge = self.knowledge_problem(network).filter(|_| is_ready || self.had_policy);
-        let lagging = self.lagging(network).problems().filter(|_| self.missing_sets.is_none());
-        let problems = knowledge.into_iter().chain(self.sets.problems()).chain(self.kubernetes.problem());
-        let problems = problems.chain(self.resolved.problems(network, now)).chain(lagging);
+        let knowledge = self.knowledge_problem(network).filter(|_| !is_blocked || self.had_policy);
+        let problems = knowledge.into_iter().chain(self.applied.problems()).chain(self.kubernetes.problem());
+        let problems = problems.chain(self.resolved.problems(network, now));
         self.kernel_line(result).into_iter().chain(problems.map(Finding::from)).collect()
+    }
+
+    /// Reports the peers that may not enforce the current policies.
+    pub(crate) fn lagging_problems(&self, network: &Network) -> impl Iterator<Item = Problem> {
+        self.lagging(network).problems().filter(|_| self.missing_applied.is_none())
     }
 
     /// Reports whether the kernel has accepted the rules.
@@ -55,19 +59,20 @@ impl PolicyEngine {
         })
     }
 
-    /// Reports policy sets that are unknown or may be out of date.
+    /// Reports applied policies that are unknown or may be out of date.
     fn knowledge_problem(&self, network: &Network) -> Option<Problem> {
         if network.is_catching_up() {
             return None;
         }
-        if let Some(wait) = self.missing_sets {
+        // Pods do not wait for these policies.
+        if let Some(wait) = self.missing_applied.filter(|_| !self.has_kubernetes()) {
             let text = format!("containers cannot be attached: {}", wait.reason());
             return Some(Problem::error(Code::PoliciesUnknown, "policies", text, wait.advice(network)));
         }
         let has_peers = network.mesh.records().next().is_some();
         let is_cut_off = has_peers && network.reachable().next().is_none();
-        let has_sets = self.had_policy && !(self.kubernetes.is_in_use() && self.sets.is_empty());
-        (has_sets && is_cut_off).then(|| {
+        let has_applied = self.had_policy && !(self.kubernetes.is_in_use() && self.applied.is_empty());
+        (has_applied && is_cut_off).then(|| {
             Problem::warning(
                 Code::PoliciesStale,
                 network.nickname(network.mesh.name()),

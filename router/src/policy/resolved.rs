@@ -29,6 +29,8 @@ pub(crate) struct Resolved {
     pub(super) restricts_egress: bool,
     /// The interfaces of isolated containers on which policies are not enforced.
     pub(super) gaps: Vec<Gap>,
+    /// The host veths of the containers that have a permit.
+    pub(super) permitted: BTreeSet<String>,
     /// The containers of this host that have no permit.
     pub(super) closed: Vec<Closed>,
     /// The ids of the Docker containers of this host that may not query every resolver.
@@ -47,6 +49,21 @@ pub(super) struct Closed {
 }
 
 impl Resolved {
+    /// Logs a new verdict about a container, unless it is the one in force.
+    pub(super) fn log_permit(&self, container: &LocalContainer, host_veth: &str, wait: Option<Wait>) {
+        let is_known =
+            |wait| self.closed.iter().any(|closed| closed.host_veth == host_veth && closed.wait == wait);
+        match wait {
+            None if !self.permitted.contains(host_veth) => {
+                tracing::debug!(container = container.shown(), host_veth, "permit granted");
+            }
+            Some(wait) if !is_known(wait) => {
+                tracing::debug!(container = container.shown(), host_veth, waits_for = ?wait, "permit withheld");
+            }
+            None | Some(_) => {}
+        }
+    }
+
     /// Whether the owner of an address decides about rules, and not only about the elements of sets. The rules for IPv6
     /// come with the first such address.
     pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {

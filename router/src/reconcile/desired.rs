@@ -41,7 +41,7 @@ pub struct DesiredHost {
     pub rules: HostRules,
     /// The rules that enforce network policies.
     pub enforcement: Arc<Enforcement>,
-    /// The hash of the policy sets that these rules enforce; `None` while the sets are not known.
+    /// The hash of the applied policies that these rules enforce; `None` while they are not known.
     pub policy_hash: Option<u64>,
 }
 

@@ -47,7 +47,7 @@ pub struct KernelStatus {
     pub applied: u64,
     /// The problems of the components that are not in the desired state.
     pub problems: Problems,
-    /// The hash of the policy sets that the kernel enforces; `None` if they are unknown, or the kernel rejected them.
+    /// The hash of the applied policies that the kernel enforces; `None` if they are unknown, or the kernel rejected them.
     pub policy_hash: Option<u64>,
     /// Whether the VXLAN device is set up.
     pub has_vxlan: bool,
@@ -97,7 +97,7 @@ pub(crate) enum Pending {
     /// Send this reply, regardless of the kernel status.
     Answer(Result<Response, ApiError>),
     /// Reply with these messages if the network policies are enforced, and with an error otherwise.
-    Policies(Vec<String>),
+    Policies(Response),
 }
 
 impl Pending {
@@ -105,7 +105,12 @@ impl Pending {
     fn answer(self, status: &KernelStatus, caveats: impl Fn() -> Vec<String>) -> Result<Response, ApiError> {
         match (self, status.check(Component::Policies)) {
             (Self::Answer(answer), _) => answer,
-            (Self::Policies(lines), Ok(())) => Ok(Response::Done([lines, caveats()].concat())),
+            (Self::Policies(mut response), Ok(())) => {
+                if let Response::Done(messages) | Response::Written { messages, .. } = &mut response {
+                    messages.extend(caveats());
+                }
+                Ok(response)
+            }
             (_, Err(why)) => {
                 Err(ApiError::failed(format!("the policies were saved, but are not in force: {why}")))
             }
@@ -213,7 +218,7 @@ impl UpdateTracker {
         self.status.iter().flat_map(|status| status.problems.iter()).any(|(_, known)| known == problem)
     }
 
-    /// Returns the hash of the policy sets that the kernel enforces.
+    /// Returns the hash of the applied policies that the kernel enforces.
     pub(crate) fn policy_hash(&self) -> Option<u64> {
         self.status.as_ref()?.policy_hash
     }

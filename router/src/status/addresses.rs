@@ -85,9 +85,12 @@ impl Overview<'_> {
                 Code::NoRing,
                 format!("if this lasts, connect this host to {peer}, or to another member of the cluster"),
             ),
-            Obstacle::AwaitsTargets { router, nickname, targets } => {
+            Obstacle::AwaitsTargets { router, nickname, .. } if *router != self.settings.me => {
+                (Code::NoQuorum, format!("connect {nickname} to its peers; see the status of {nickname}"))
+            }
+            Obstacle::AwaitsTargets { nickname, targets, .. } => {
                 let words = ["peer", "forget"].into_iter().chain(targets.iter().map(String::as_str));
-                let forget = self.network.host(*router).weft(words);
+                let forget = self.settings.host.weft(words);
                 let advice = format!(
                     "connect {nickname} to its peers; only to bootstrap a separate cluster, which can never join an existing one, run `{forget}` on {nickname}"
                 );
@@ -204,7 +207,7 @@ impl Overview<'_> {
             .then(|| self.stranded(&silent, format!("unreachable hosts own {count} addresses of {range}")))
     }
 
-    fn silent_owners(&self, allocator: &Allocator) -> BTreeSet<PeerName> {
+    pub(super) fn silent_owners(&self, allocator: &Allocator) -> BTreeSet<PeerName> {
         let is_silent = |owner: &PeerName| {
             *owner != self.settings.me
                 && !self.network.mesh.reaches(*owner)

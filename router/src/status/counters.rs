@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use weft_api::{Counter, Settlement};
+use weft_api::{Counter, DropReason, Settlement};
 use weft_sleeve::dataplane;
 
 use super::drops::ReportedDrops;
@@ -92,25 +92,20 @@ fn rejected(reason: &str, count: u64) -> Counter {
     counter("sleeve_rejected_datagrams", help, &[("reason", reason)], count)
 }
 
-/// Spells a drop reason as one word, like those of sleeve.
-pub(super) fn reason_label(reason: &str) -> String {
-    reason.replace(' ', "-")
-}
-
 /// Replaces what would end a label's value, because the encoder does not escape it.
 pub(super) fn label_value(text: &str) -> String {
     text.replace(['"', '\\', '\n'], "_")
 }
 
-pub(super) fn container_drops(container: &str, reason: &str, count: u64) -> Counter {
+pub(super) fn container_drops(container: &str, reason: DropReason, count: u64) -> Counter {
     let help = "Dropped frames from or to a container of this host, by container and reason";
-    let labels = [("container", container), ("reason", &reason_label(reason))];
+    let labels = [("container", container), ("reason", reason.as_str())];
     counter("container_dropped_frames", help, &labels, count)
 }
 
 /// Returns an example of each counter that is exported only after its first event, for the reference.
 pub(crate) fn on_demand() -> [Counter; 3] {
-    [rejected("", 0), container_drops("", "", 0), crate::policy::Denials::counter("", "", 0)]
+    [rejected("", 0), container_drops("", DropReason::Unknown, 0), crate::policy::Denials::counter("", "", 0)]
 }
 
 /// Returns the number of duplicate addresses, by settlement.

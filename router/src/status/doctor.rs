@@ -35,35 +35,47 @@ impl Overview<'_> {
         let addresses = self.ipam_line();
         let is_full = addresses.problem().is_some();
         lines.extend([addresses, self.encryption_line()]);
+        self.add_host_findings(&mut lines, is_full);
         lines.extend(self.network.split_problem().map(Finding::from));
-        lines.extend(self.observed.reload_problem.clone().map(Finding::from));
         lines.extend(self.network.rotation_problem(self.now).map(Finding::from));
         lines.extend(self.network.membership_problems(self.now).map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
-        lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
-        lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
-        lines.extend(self.docker.container_problems(self.containers).into_iter().map(Finding::from));
         lines.extend(docker_dns::problems(self.names, self.settings.me).into_iter().map(Finding::from));
-        lines.extend(unpublished(self.containers).map(Finding::from));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
         lines.extend(self.containers.mtu_problems(self.network).into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));
-        let of_kubernetes = self.observed.kube_problems.iter().chain(&self.observed.annotation_problems);
-        lines.extend(of_kubernetes.cloned().map(Finding::from));
-        lines.extend(self.name_server_problem().map(Finding::from));
+        lines.extend(self.observed.annotation_problems.iter().cloned().map(Finding::from));
         lines.extend(entries::problems(self.network).map(Finding::from));
-        lines.extend(self.container_drops().problems(&self.settings.host, self.now).map(Finding::from));
-        lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
-        lines.extend(self.policies.doctor(
-            self.updates.check(Component::Policies),
-            self.is_ready(),
-            self.containers.unix_time(self.now),
-            self.network,
-        ));
+        lines.extend(self.policies.lagging_problems(self.network).map(Finding::from));
         lines.extend(self.vips.findings(&self.vip_context()));
         lines.extend(self.routes.problems(self.network).into_iter().map(Finding::from));
         lines.extend(network::doctor::lines(self.network, self.electorate(), self.now));
         lines
+    }
+
+    /// Adds the checks of this host alone. They run every second, so their work must not grow with the cluster.
+    /// `is_full` says that a new container would get no address.
+    pub(super) fn add_host_findings(&self, lines: &mut Vec<Finding>, is_full: bool) {
+        lines.extend(self.observed.reload_problem.clone().map(Finding::from));
+        lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
+        lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
+        lines.extend(self.docker.container_problems(self.containers).into_iter().map(Finding::from));
+        lines.extend(unpublished(self.containers).map(Finding::from));
+        lines.extend(self.name_server_problem().map(Finding::from));
+        lines.extend(self.container_drops().problems(&self.settings.host, self.now).map(Finding::from));
+        lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
+        lines.extend(self.observed.kube_problems.iter().cloned().map(Finding::from));
+        lines.extend(self.network.own_admission_problem(self.now).map(Finding::from));
+        lines.extend(network::doctor::congestion_problem(self.network, self.now).map(Finding::from));
+        lines.extend(self.vips.host_findings(&self.vip_context()));
+        let is_blocked =
+            lines.iter().filter_map(Finding::problem).any(|problem| problem.code.makes_unready());
+        lines.extend(self.policies.doctor(
+            self.updates.check(Component::Policies),
+            is_blocked,
+            self.containers.unix_time(self.now),
+            self.network,
+        ));
     }
 
     /// Checks what every attachment needs, apart from an address.

@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_api::{Code, ContainerDrops, Counter, Host, Problem};
-use weft_fastpath::drops::reason::{self, is_by_policy};
+use weft_api::{Code, ContainerDrops, Counter, DropReason, Host, Problem};
 use weft_fastpath::drops::{Dropped, Subject};
 use weft_fastpath::{MacAddr, SecondaryInterface, SecondaryInterfaces};
-use weft_sleeve::drop_reason::DropReason;
+use weft_sleeve::drop_reason::DropReason as SleeveReason;
 
 use super::counters::{self, Observations};
 use crate::config::Settings;
@@ -21,7 +20,6 @@ use crate::containers::attachments::LinkKey;
 const RECENT: Duration = Duration::from_secs(300);
 /// The maximum number of containers that one warning names.
 const NAMED: usize = 3;
-const PENDING_QUERIES: &str = "too many pending DNS queries";
 
 /// Numbers of dropped frames, each with the time of the last drop.
 type Tallies<K> = BTreeMap<K, (u64, Instant)>;
@@ -34,8 +32,8 @@ fn tally<K: Ord>(tallies: &mut Tallies<K>, key: K, (more, at): (u64, Instant)) {
 /// What the kernel's rules and the DNS server have dropped, by reason.
 #[derive(Debug, Default)]
 pub(crate) struct ReportedDrops {
-    totals: BTreeMap<String, u64>,
-    by_link: BTreeMap<LinkKey, Tallies<String>>,
+    totals: BTreeMap<DropReason, u64>,
+    by_link: BTreeMap<LinkKey, Tallies<DropReason>>,
 }
 
 impl ReportedDrops {
@@ -61,10 +59,12 @@ impl ReportedDrops {
 pub(crate) fn refused_queries(queries: Vec<(Option<IpAddr>, u64)>) -> Dropped {
     let mut dropped = Dropped::default();
     for (sender, count) in queries {
-        *dropped.totals.entry(PENDING_QUERIES.to_owned()).or_default() += count;
+        *dropped.totals.entry(DropReason::DnsPendingLimit).or_default() += count;
         if let Some(sender) = sender {
-            *dropped.by_subject.entry((Subject::Address(sender), PENDING_QUERIES.to_owned())).or_default() +=
-                count;
+            *dropped
+                .by_subject
+                .entry((Subject::Address(sender), DropReason::DnsPendingLimit))
+                .or_default() += count;
         }
     }
     dropped
@@ -93,47 +93,82 @@ pub(crate) fn subjects<'a>(
 }
 
 /// Returns the drops of the data plane and of the kernel's rules, by reason, without those of network policies.
-pub(super) fn unintended(observed: &Observations) -> BTreeMap<String, u64> {
-    let sleeve = observed.data.drops.iter().map(|(reason, frames)| (name_of(*reason), *frames));
-    sleeve.chain(observed.drops.totals.clone()).filter(|(reason, _)| !is_by_policy(reason)).collect()
+pub(super) fn unintended(observed: &Observations) -> BTreeMap<DropReason, u64> {
+    let sleeve = observed.data.drops.iter().map(|(reason, frames)| (of_sleeve(*reason), *frames));
+    sleeve.chain(observed.drops.totals.clone()).filter(|(reason, _)| !reason.is_by_policy()).collect()
 }
 
 /// Returns the drops of network policies, by reason.
-pub(super) fn by_policies(observed: &Observations) -> BTreeMap<String, u64> {
-    observed.drops.totals.clone().into_iter().filter(|(reason, _)| is_by_policy(reason)).collect()
+pub(super) fn by_policies(observed: &Observations) -> BTreeMap<DropReason, u64> {
+    observed.drops.totals.clone().into_iter().filter(|(reason, _)| reason.is_by_policy()).collect()
 }
 
-fn name_of(reason: DropReason) -> String {
-    serde_json::json!(reason).as_str().unwrap_or_default().to_owned()
+fn of_sleeve(reason: SleeveReason) -> DropReason {
+    match reason {
+        SleeveReason::Malformed => DropReason::Malformed,
+        SleeveReason::Oversized => DropReason::Oversized,
+        SleeveReason::BadSource => DropReason::BadSource,
+        SleeveReason::LinkLocal => DropReason::LinkLocal,
+        SleeveReason::NoPath => DropReason::NoPath,
+        SleeveReason::NoKey => DropReason::NoKey,
+        SleeveReason::SiteLimit => DropReason::SiteLimit,
+        SleeveReason::Congestion => DropReason::Congestion,
+        SleeveReason::QueueFull => DropReason::QueueFull,
+        SleeveReason::InjectFailed => DropReason::InjectFailed,
+    }
 }
 
-fn remedy(reason: &str, host: &Host) -> Option<(Code, String)> {
+/// Returns the problem code of a drop reason, and what stops such drops on `host`; `None` if no setting lifts the rule.
+#[expect(clippy::wildcard_enum_match_arm, reason = "most rules have no setting")]
+fn remedy(reason: DropReason, host: &Host) -> Option<(Code, String)> {
+    let limit = |text: String| (Code::LimitExceeded, text);
+    let rule = |text: String| (Code::FramesForbidden, text);
     let raise = |key| format!("raise {} and restart the router", host.setting(key));
-    let text = match reason {
-        PENDING_QUERIES => format!("check the host's resolvers, or {}", raise("dns-pending-limit")),
-        _ if reason == name_of(DropReason::SiteLimit) => {
-            format!(
-                "the link to other sites is full: slow the sender down; or, if the link is faster, {}",
-                raise("uplink-rate")
-            )
-        }
-        _ if reason == name_of(DropReason::QueueFull) => {
-            format!("sleeve cannot keep up: slow the sender down; or, if CPUs are idle, {}", raise("threads"))
-        }
-        _ => return reason::remedy(reason, host),
-    };
-    Some((Code::LimitExceeded, text))
+    Some(match reason {
+        DropReason::BroadcastLimit => limit(format!("look for a loop, or {}; a storm pauses multicast too", raise("broadcast-limit"))),
+        DropReason::MulticastLimit => limit(raise("multicast-limit")),
+        DropReason::ArpLimit => limit(format!("look for a loop or a scan, or {}", raise("arp-limit"))),
+        DropReason::MacLimit => limit(raise("mac-limit")),
+        DropReason::DnsLimit => limit(raise("dns-limit")),
+        DropReason::DnsPendingLimit => limit(format!("check the host's resolvers, or {}", raise("dns-pending-limit"))),
+        DropReason::SiteLimit => limit(format!(
+            "the link to other sites is full: slow the sender down; or, if the link is faster, {}",
+            raise("uplink-rate")
+        )),
+        DropReason::QueueFull => limit(format!(
+            "sleeve cannot keep up: slow the sender down; or, if CPUs are idle, {}",
+            raise("threads")
+        )),
+        DropReason::ConnectionRateLimit | DropReason::ConnectionLimit => limit("raise the sysctl net.netfilter.nf_conntrack_max".to_owned()),
+        DropReason::SpoofedMac | DropReason::SpoofedIpv4 | DropReason::SpoofedIpv6 | DropReason::SpoofedArp | DropReason::SpoofedNdp | DropReason::NotIp | DropReason::RogueDhcp
+        | DropReason::RogueDhcpv6 | DropReason::RogueRouter | DropReason::RogueQuerier | DropReason::IcmpRedirect => rule(
+            "stop it from sending them; only a container that `weft attach --no-spoof-check` has attached may \
+             bridge, route, serve DHCP or take other addresses"
+                .to_owned(),
+        ),
+        DropReason::FromVxlanMac => rule("use a MAC address that does not begin with 06:77".to_owned()),
+        DropReason::InboundNotRouted => rule(format!(
+            "if the sender should reach it, publish its port, or add the sender's subnet to {}",
+            host.setting("routed-subnets")
+        )),
+        DropReason::MeshPort | DropReason::RemoteMeshPort => rule(format!(
+            "containers never reach the routers' ports: use another port, or change {} and {} on all hosts",
+            host.setting("port"),
+            host.setting("vxlan-port")
+        )),
+        _ => return None,
+    })
 }
 
 /// The drops of the local containers, by container name and reason.
-pub(super) struct ByContainer(Tallies<(String, String)>);
+pub(super) struct ByContainer(Tallies<(String, DropReason)>);
 
 impl ByContainer {
     pub(super) fn new(observed: &Observations, containers: &Containers, settings: &Settings) -> Self {
         let mut all = Tallies::new();
         for attachment in containers.iter() {
             for (reason, count) in observed.drops.by_link.get(&attachment.key).into_iter().flatten() {
-                tally(&mut all, (attachment.shown(settings).display_name(), reason.clone()), *count);
+                tally(&mut all, (attachment.shown(settings).display_name(), *reason), *count);
             }
         }
         for ((mac, reason), count) in &observed.data.local_drops {
@@ -143,7 +178,7 @@ impl ByContainer {
                 None if *mac == settings.bridge_mac() => settings.nickname.clone(),
                 None => mac.to_string(),
             };
-            tally(&mut all, (name, name_of(*reason)), *count);
+            tally(&mut all, (name, of_sleeve(*reason)), *count);
         }
         Self(all)
     }
@@ -151,18 +186,18 @@ impl ByContainer {
     /// Lists the drops, without those of network policies.
     pub(super) fn list(self) -> Vec<ContainerDrops> {
         let entry = |((container, reason), (frames, _))| ContainerDrops { container, reason, frames };
-        self.0.into_iter().filter(|((_, reason), _)| !is_by_policy(reason)).map(entry).collect()
+        self.0.into_iter().filter(|((_, reason), _)| !reason.is_by_policy()).map(entry).collect()
     }
 
     pub(super) fn counters(&self) -> impl Iterator<Item = Counter> {
-        self.0.iter().map(|((name, reason), (frames, _))| counters::container_drops(name, reason, *frames))
+        self.0.iter().map(|((name, reason), (frames, _))| counters::container_drops(name, *reason, *frames))
     }
 
     /// Returns a warning for each limit or rule that has recently dropped a container's frames, if it can be lifted.
     pub(super) fn problems(&self, host: &Host, now: Instant) -> impl Iterator<Item = Problem> {
-        let mut recent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut recent: BTreeMap<DropReason, Vec<&str>> = BTreeMap::new();
         for ((name, reason), _) in self.0.iter().filter(|(_, (_, last))| now < *last + RECENT) {
-            recent.entry(reason).or_default().push(name);
+            recent.entry(*reason).or_default().push(name);
         }
         recent.into_iter().filter_map(|(reason, names)| {
             let (code, remedy) = remedy(reason, host)?;
@@ -170,7 +205,7 @@ impl ByContainer {
                 Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
                 _ => names.join(", "),
             };
-            let message = format!("frames of {shown} were dropped: {reason}");
+            let message = format!("frames of {shown} were dropped: {}", reason.meaning());
             Some(Problem::warning(code, names.join(", "), message, remedy))
         })
     }
@@ -184,7 +219,7 @@ mod tests {
     fn one_warning_covers_all_containers_and_ends_after_the_drops() {
         #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
         let start = Instant::now();
-        let spoofed = |name: char| ((name.to_string(), "spoofed ARP".to_owned()), (1, start));
+        let spoofed = |name: char| ((name.to_string(), DropReason::SpoofedArp), (1, start));
         let drops = ByContainer(('a'..='e').map(spoofed).collect());
         let host = Host::default();
         let problems: Vec<_> = drops.problems(&host, start).map(|one| (one.code, one.subject)).collect();

@@ -16,7 +16,7 @@ use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::entries::Registered;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 
 impl Schema for State {
     type Wire = wire::State;
@@ -64,7 +64,6 @@ impl Schema for Launch {
         Self::Wire {
             cluster_id: self.cluster_id.to_wire(),
             incarnation: self.incarnation,
-            launched_with: self.launched_with.clone(),
             targets: self.targets.clone(),
             vacant_targets: self.vacant_targets.clone(),
             gateways: self.gateways.iter().map(gateway).collect(),
@@ -79,7 +78,6 @@ impl Schema for Launch {
         Ok(Self {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             incarnation: wire.incarnation,
-            launched_with: wire.launched_with,
             targets: wire.targets,
             vacant_targets: wire.vacant_targets,
             gateways: wire.gateways.into_iter().filter_map(gateway).collect(),
@@ -108,7 +106,7 @@ impl Schema for Attachment {
             is_connected: self.is_connected,
             conflicts: self.conflicts.to_wire(),
             pod: self.pod.to_wire(),
-            registration: Registered::of(&self.registration).to_wire(),
+            registration: Registered::of(&self.registration, false).to_wire(),
         }
     }
 
@@ -130,7 +128,7 @@ impl Schema for Attachment {
             conflicts: Schema::from_wire(wire.conflicts)?,
             pod: Schema::from_wire(wire.pod)?,
             registration: Option::<Registered>::from_wire(wire.registration)?
-                .map(|one| one.0)
+                .map(|entry| entry.registration)
                 .unwrap_or_default(),
         })
     }
@@ -182,7 +180,9 @@ impl Schema for SavedPolicies {
         Self::Wire {
             kubernetes: self.kubernetes.clone(),
             nodes: self.nodes.iter().cloned().map(node_to_wire).collect(),
-            fallbacks: fallbacks.map(|(id, PolicySet(json))| (id, record::PolicySet { json })).collect(),
+            fallbacks: fallbacks
+                .map(|(id, AppliedPolicy(json))| (id, record::AppliedPolicy { json }))
+                .collect(),
             isolation: self.isolation.clone(),
             had_policy: self.had_policy,
         }
@@ -192,7 +192,7 @@ impl Schema for SavedPolicies {
         Ok(Self {
             kubernetes: wire.kubernetes,
             nodes: wire.nodes.into_iter().map(node_from_wire).collect(),
-            fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, PolicySet(set.json))).collect(),
+            fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, AppliedPolicy(set.json))).collect(),
             isolation: wire.isolation,
             had_policy: wire.had_policy,
         })

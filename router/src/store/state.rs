@@ -30,7 +30,7 @@ pub struct State {
     pub cluster_entries: EntryBatch,
     /// Who belongs to the cluster, and this router's ticket.
     pub membership: SavedMembership,
-    /// The network policies of Kubernetes, and what the router knows about the policy sets.
+    /// The network policies of Kubernetes, and what the router knows about the applied policies.
     pub policies: Option<SavedPolicies>,
     /// The VIPs that Kubernetes has requested.
     pub vips: Vips,

@@ -19,10 +19,10 @@ use crate::containers::HostState;
 use crate::containers::attachments::{Attachment, LinkKey, Pod};
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 
 const CLUSTER: [u8; 16] = [0x5e; 16];
-const POLICY: &str = r#"[{"kind":"NetworkPolicy","namespace":"","name":"db","spec":{"podSelector":{}}}]"#;
+const POLICY: &str = r#"{"kind":"NetworkPolicy","namespace":"","name":"db","spec":{"podSelector":{}}}"#;
 const KUBERNETES: &str = r#"{
 "endpoints":[{"name":"shop/web","addresses":["10.32.0.2"]}],"groups":[{"name":"all","members":[0]}],
 "policies":[{"name":"shop/web","tier":"Network","selects":0,"egress":null,"ingress":[{"action":"Accept",
@@ -52,15 +52,14 @@ fn filled() -> State {
         gateways: Vec::new(),
         cluster_id: Some(ClusterId::from_bytes(CLUSTER)),
         incarnation: 7,
-        launched_with: vec!["host2".into()],
         targets: vec!["host2".into(), "host3".into()],
         vacant_targets: vec!["host3".into()],
     };
     let policies = SavedPolicies {
         kubernetes: Some(KUBERNETES.into()),
         nodes: Vec::new(),
-        fallbacks: [("default/db".into(), PolicySet(POLICY.into()))].into(),
-        isolation: Some(POLICY.into()),
+        fallbacks: [("default/db".into(), AppliedPolicy(POLICY.into()))].into(),
+        isolation: Some(format!("[{POLICY}]")),
         had_policy: true,
     };
     State {

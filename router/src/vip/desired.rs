@@ -69,8 +69,11 @@ impl VipController {
     /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
     pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
         self.outdated.plan |= self.hosts.update(context.network);
-        let mut elected = std::mem::take(&mut self.outdated.owners).into_iter();
-        self.outdated.plan |= elected.any(|address| self.has_moved(address, context.network));
+        let elected = std::mem::take(&mut self.outdated.owners);
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            elected.iter().for_each(|address| self.log_owner(*address, context.network));
+        }
+        self.outdated.plan |= elected.iter().any(|address| self.has_moved(*address, context.network));
         if !std::mem::take(&mut self.outdated.plan) {
             return false;
         }
@@ -79,6 +82,17 @@ impl VipController {
         let has_egress_users = !self.config.egress_users(context.containers).is_empty();
         let plan = Plan { exemptions: self.exemptions(&kernel, context), has_egress_users, kernel };
         std::mem::replace(&mut self.plan, plan) != self.plan
+    }
+
+    /// Logs the owner of a VIP, if it has changed.
+    fn log_owner(&mut self, address: IpAddr, network: &Network) {
+        let owner = self.advertisements.owner(address, network);
+        let before = self.logged_owners.remove(&address);
+        self.logged_owners.extend(owner.map(|owner| (address, owner)));
+        if owner != before {
+            let [from, to] = [before, owner].map(|peer| peer.map(tracing::field::display));
+            tracing::debug!(%address, from, to, "VIP owner changed");
+        }
     }
 
     /// Whether the plan has another owner for a VIP than its election.

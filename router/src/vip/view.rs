@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use weft_api::{ApiError, Code, Egress, Finding, Problem, Published, Remedy};
+use weft_api::{ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy};
 use weft_gossip::PeerName;
 
 use super::election::CandidateState;
@@ -97,6 +97,8 @@ impl VipController {
             protocol: protocol.to_lowercase(),
             to,
             is_local: false,
+            serving: None,
+            out_of_rotation: Vec::new(),
             host,
         }
     }
@@ -118,8 +120,14 @@ impl VipController {
         self.ingress(context.network).map(count).collect()
     }
 
-    pub(crate) fn published(&self, network: &Network) -> Vec<Published> {
-        let mut lines: Vec<Published> = self.ingress(network).map(|(line, _)| line).collect();
+    pub(crate) fn published(&self, context: &PlanContext<'_>) -> Vec<Published> {
+        let network = context.network;
+        let lines = self.ingress(network).map(|(line, to)| Published {
+            serving: Some(context.count_backends(line.address, &to.name)),
+            out_of_rotation: context.idle_backends(line.address, &to.name),
+            ..line
+        });
+        let mut lines: Vec<Published> = lines.collect();
         for service in &self.config.kubernetes.services {
             lines.extend(service.ports.iter().map(|(port, protocol)| {
                 self.port_line((service.address, *port).into(), protocol, service.name.clone(), network)
@@ -135,8 +143,7 @@ impl VipController {
         all.map(|(name, address)| Egress { name, address, host: self.host(address, network) }).collect()
     }
 
-    /// Checks that each VIP has an owner, that each published port has a backend, and that each container with an
-    /// egress VIP has a default route.
+    /// Checks that each VIP has an owner, and that each published port has a backend.
     pub(crate) fn findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
         let mut lines = Vec::new();
         // Until the peers' records have arrived, owners and backends only seem to be missing.
@@ -146,11 +153,24 @@ impl VipController {
                 self.config.ingress.iter().map(|((port, _), to)| (port.ip(), &to.name)).collect();
             let problems = served.into_iter().filter_map(|(vip, name)| context.without_backend(vip, name));
             lines.extend(problems.map(Finding::from));
-            let local = self.config.ingress.iter().filter(|(_, to)| to.is_local);
-            let local: BTreeSet<_> = local.map(|((port, _), to)| (port.ip(), &to.name)).collect();
-            let problems = local.into_iter().filter_map(|(vip, name)| self.local_problem(vip, name, context));
+            let local = self.local_backends().into_iter();
+            let problems = local.filter_map(|(vip, name)| self.local_problem(vip, name, context));
             lines.extend(problems.map(Finding::from));
         }
+        lines
+    }
+
+    /// Returns the VIPs that have a `--local` port, with the names of its backends.
+    fn local_backends(&self) -> BTreeSet<(IpAddr, &String)> {
+        let local = self.config.ingress.iter().filter(|(_, to)| to.is_local);
+        local.map(|((port, _), to)| (port.ip(), &to.name)).collect()
+    }
+
+    /// Checks that the containers of this host can use their VIPs.
+    pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
+        let local = self.local_backends().into_iter();
+        let hidden = local.filter_map(|(vip, name)| self.hidden_client_problem(vip, name, context));
+        let mut lines: Vec<Finding> = hidden.map(Finding::from).collect();
         for (address, users) in self.config.egress_users(context.containers) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
                 let name = user.name();
@@ -163,7 +183,7 @@ impl VipController {
         lines
     }
 
-    /// Checks that the owner of a VIP with a `--local` port has a backend, and that those here would see their clients.
+    /// Checks that the owner of a VIP with a `--local` port has a backend.
     fn local_problem(&self, vip: IpAddr, name: &str, context: &PlanContext<'_>) -> Option<Problem> {
         let owner = self.advertisements.owner(vip, context.network)?;
         let has_backend = if owner == self.settings.me {
@@ -182,6 +202,11 @@ impl VipController {
                 "run the containers of all its --local ports on one host in the VIP's LAN, or publish without --local",
             ));
         }
+        None
+    }
+
+    /// Checks that the backends of a `--local` port on this host would see their clients.
+    fn hidden_client_problem(&self, vip: IpAddr, name: &str, context: &PlanContext<'_>) -> Option<Problem> {
         let mut here = context.containers.serving(name).filter(|_| self.electors.contains_key(&vip));
         let blind = here.find(|one| !self.sees_client(vip, one, context))?;
         let remedy = if !blind.is_docker() {
@@ -241,6 +266,17 @@ impl PlanContext<'_> {
         here.count() + elsewhere.count()
     }
 
+    /// Returns the containers of this name that are out of rotation, in the IP version of `vip`.
+    fn idle_backends(&self, vip: IpAddr, name: &str) -> Vec<IdleBackend> {
+        let idle = self.names.called(name).filter_map(|(peer, container)| {
+            let reason = container.out_of_rotation(peer, self.network)?;
+            let address =
+                *container.named.addresses.iter().find(|address| address.is_ipv4() == vip.is_ipv4())?;
+            Some(IdleBackend { address, host: self.network.nickname(peer), reason })
+        });
+        idle.collect()
+    }
+
     /// Whether neither frames nor gossip reach the host of a container.
     fn is_lost(&self, peer: PeerName, container: &Listed) -> bool {
         container.named.unreachable && !self.network.mesh.reaches(peer)
@@ -266,7 +302,7 @@ impl PlanContext<'_> {
                     .to_owned(),
             )
         } else {
-            let remedy = match self.names.in_a_group(name) {
+            let remedy = match self.names.in_a_namespace(name) {
                 Some(full) => {
                     format!("start a container with that name, or publish {full} if you meant that one")
                 }

@@ -47,7 +47,7 @@ pub(super) fn dns(bytes: &[u8]) {
     zone.replace(PeerName::from_u64(1), vec![web]);
     for (transport, longest) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         if let Reply::Answer(answer) =
-            weft_dns::reply(&zone, Scope { group: Some("shop"), network: Some("weft") }, bytes, transport)
+            weft_dns::reply(&zone, Scope { namespace: Some("shop"), network: Some("weft") }, bytes, transport)
         {
             assert!(answer.len() <= longest, "{} bytes", answer.len());
         }

@@ -16,7 +16,7 @@ use weft_gossip::{
 use weft_ipam::AllocatorConfig;
 use weft_router::api::CallId;
 use weft_router::config::KernelConfig;
-use weft_router::containers::entries::ContainerNames;
+use weft_router::containers::entries::Container;
 use weft_router::node::{Node, NodeConfig, Output};
 use weft_router::peers::datapath::{self, DatapathConfig, Plaintext};
 use weft_router::peers::entries::{Endpoint, RemovalVote};
@@ -300,7 +300,7 @@ impl World {
             11 => self.kernel_fails = !self.kernel_fails,
             12 => self.disk_fails = !self.disk_fails,
             13 => self.cut(),
-            15 => self.publish::<ContainerNames>(&MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]), rest),
+            15 => self.publish::<Container>(&MacAddr::new([0x0a, 0x58, 10, 32, 0, 2]), rest),
             _ => self.wait(Duration::from_millis(u64::from(first) * 20)),
         }
         self.pump();

@@ -136,7 +136,7 @@ impl<'a> Cluster<'a> {
         } else if self.settings.policies > 0 {
             let file = self.fabric.home().join("policies.yaml");
             std::fs::write(&file, Vec::from_iter(policies.map(|policy| policy.to_string())).join("\n---\n"))?;
-            self.router.expect(&["policy", "apply", "--name", "all", &file.to_string_lossy()])?;
+            self.router.expect(&["policy", "apply", &file.to_string_lossy()])?;
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl<'a> Cluster<'a> {
             self.client().call_with(&serde_json::from_value(request)?, &namespace.into_descriptors()?)?;
         let took = began.elapsed();
         let addresses = if let Response::CniAttached(pod) = response {
-            pod.addresses
+            pod.addresses.iter().map(ToString::to_string).collect()
         } else if let Response::Addresses(addresses) = response {
             addresses
         } else {

@@ -91,17 +91,19 @@ impl HostRecord {
             ..Default::default()
         });
         let addresses = vec![[&address.octets()[..], &[PREFIX_LENGTH]].concat()];
-        self.set(Kind::Naming, &mac, &wire::Naming { at: SINCE, addresses, spoof_check: true, pod });
+        let naming = Some(wire::Naming { at: SINCE, addresses, spoof_check: true, pod });
+        let mut container = wire::Container { naming, ..Default::default() };
         if !is_pod {
-            let details = wire::ContainerDetails { id: replica.id.clone(), labels: replica.labels() };
-            self.set(Kind::ContainerDetails, &mac, &details);
-            self.set(Kind::ContainerNames, &mac, &wire::ContainerNames { names: replica.names() });
+            container.names = replica.names();
+            container.id = Some(replica.id.clone());
+            container.labels = replica.labels();
         }
+        self.set(Kind::Container, &mac, &container);
         address
     }
 
     pub(crate) fn stop(&mut self, address: Ipv4Addr) {
-        for kind in [Kind::Endpoint, Kind::Naming, Kind::ContainerDetails, Kind::ContainerNames] {
+        for kind in [Kind::Endpoint, Kind::Container] {
             self.gossip.set(kind as u16, codec::encode(&MacAddr::from_ip(address)), None);
         }
         self.gossip.set(Kind::Lease as u16, codec::encode(&address), None);
@@ -110,9 +112,11 @@ impl HostRecord {
 
     /// Agrees with an entry of the real router, if it is one on which all routers of a healthy cluster agree.
     pub(crate) fn follow(&mut self, RawEntry { kind, id, value }: RawEntry<'_>) {
-        let same = [Kind::PolicyState, Kind::HostInstallation, Kind::Software, Kind::ContainerMtu];
+        let same = [Kind::PolicyState, Kind::Software, Kind::ContainerMtu];
         if kind == Stage::KIND || same.iter().any(|same| *same as u16 == kind) {
             self.gossip.set(kind, id.to_vec(), Some(value.to_vec()));
+        } else if kind == Kind::HostProblems as u16 {
+            self.set(Kind::HostProblems, &(), &wire::HostProblems::default());
         } else if kind == Kind::AllocatorSummary as u16
             && let Ok(summary) = ipam::AllocatorSummary::decode(value)
         {

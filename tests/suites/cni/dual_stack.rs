@@ -82,7 +82,7 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
         wait_reaches(host.netns(), pod, SOON)?;
 
         ensure!(!reaches(container.netns(), world)?, "the host was made a router");
-        follow_remedy(&host, &[], Code::Sysctl)?;
+        follow_remedy(&host, Code::Sysctl)?;
         wait_reaches(container.netns(), world, SOON)?;
 
         // A host in a routed subnet reaches the pod, even if the pod's host must first resolve it by NDP.

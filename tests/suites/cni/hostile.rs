@@ -308,24 +308,24 @@ fn attack(neighbourhood: &Neighbourhood, reason: &str, own: &str) -> Result<()> 
     let Neighbourhood { evil, good, far, .. } = neighbourhood;
     let netns = evil.netns();
     match reason {
-        "spoofed MAC address" => {
+        "spoofed-mac" => {
             netns.ip(&format!("link set eth0 address {}", mac_of(good.netns())?))?;
             shout(netns, evil.address(), 0, &[(ALL_HOSTS, 9), (far.address(), 9)])?;
             netns.ip(&format!("link set eth0 address {own}")).map(drop)
         }
-        "spoofed IPv4 address" => {
+        "spoofed-ipv4" => {
             // The destination needs a neighbour entry, or the filter would drop the ARP request instead.
             netns.ip(&format!("neigh replace {} lladdr {} dev eth0", far.address(), mac_of(far.netns())?))?;
             shout(netns, good.address(), 0, &[(ALL_HOSTS, 9), (far.address(), 9)])
         }
-        "spoofed ARP" => {
+        "spoofed-arp" => {
             netns.ip("neigh flush dev eth0")?;
             shout(netns, good.address(), 0, &[(far.address(), 9)])?;
             // Setting the MAC address again makes the kernel announce all addresses of the interface.
             netns.ip(&format!("link set eth0 address {own}")).map(drop)
         }
-        "rogue router advertisement" => advertise(netns),
-        "rogue DHCP server" => shout(netns, evil.address(), 67, &[(ALL_HOSTS, 68)]),
+        "rogue-router" => advertise(netns),
+        "rogue-dhcp" => shout(netns, evil.address(), 67, &[(ALL_HOSTS, 68)]),
         other => bail!("no attack is called {other}"),
     }
 }
@@ -339,13 +339,7 @@ fn a_pod_that_keeps_spoofing_harms_no_other_pod() -> Result<()> {
         let own = mac_of(evil.netns())?;
         let truth = mac_of(good.netns())?;
         evil.netns().ip(&format!("addr add {}/32 dev eth0", good.address()))?;
-        let reasons = [
-            "spoofed MAC address",
-            "spoofed IPv4 address",
-            "spoofed ARP",
-            "rogue router advertisement",
-            "rogue DHCP server",
-        ];
+        let reasons = ["spoofed-mac", "spoofed-ipv4", "spoofed-arp", "rogue-router", "rogue-dhcp"];
         for reason in reasons {
             let before = port_drops(hosts[0].netns())?;
             let stop = AtomicBool::new(false);

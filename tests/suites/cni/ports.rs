@@ -167,7 +167,7 @@ fn a_chain_that_closes_published_ports_is_named_with_the_command_that_opens_them
         until_true("only the chain that it cannot open is named", SOON, || {
             Ok(find(&node.host, Code::FirewallDrops)?.is_some_and(|one| one.subject.ends_with("inet mine")))
         })?;
-        ensure!(!follow_remedy(&node.host, &[], Code::FirewallDrops)?.is_error());
+        ensure!(!follow_remedy(&node.host, Code::FirewallDrops)?.is_error());
         web.client(outside, node.at(8080)).map(drop)
     })
 }

@@ -64,12 +64,12 @@ fn a_dead_host_is_one_problem_after_a_boot_and_its_remedy_works_without_a_majori
         let problem = wait_problem(&hosts[1], Code::PeerUnreachable)?;
         ensure!(problem.subject == "host1" && problem.message.contains(&first), "{problem:?}");
         ensure!(find(&hosts[1], Code::TargetUnreachable)?.is_none());
-        follow_remedy(&hosts[1], &[], Code::PeerUnreachable)?;
+        follow_remedy(&hosts[1], Code::PeerUnreachable)?;
         ensure!(find(&hosts[1], Code::TargetUnreachable)?.is_none());
 
         // Nothing listens on this port.
         hosts[1].weft(&["peer", "add", &format!("{first}:7000")])?;
-        follow_remedy(&hosts[1], &[], Code::TargetUnreachable).map(drop)
+        follow_remedy(&hosts[1], Code::TargetUnreachable).map(drop)
     })
 }
 
@@ -86,7 +86,7 @@ fn the_remedy_for_a_reinstalled_host_removes_only_its_old_identity() -> Result<(
         std::fs::remove_dir_all(hosts[1].state_dir())?;
         hosts[1].launch(&[&first])?;
         hosts[1].wait_reaches(&["host1"], Duration::from_secs(20))?;
-        let problem = follow_remedy(&hosts[0], &[], Code::PeerUnreachable)?;
+        let problem = follow_remedy(&hosts[0], Code::PeerUnreachable)?;
         ensure!(problem.peers == [old], "{problem:?}");
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(20)).map(drop)
     })

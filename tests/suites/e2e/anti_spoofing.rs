@@ -29,7 +29,7 @@ fn lie(from: &Container, about: &Container) -> Result<()> {
 /// How many frames anti-spoofing has dropped.
 fn caught(host: &Host) -> Result<u64> {
     let drops = port_drops(host.netns())?;
-    Ok(["spoofed MAC address", "spoofed IPv4 address"].iter().filter_map(|why| drops.get(*why)).sum())
+    Ok(["spoofed-mac", "spoofed-ipv4"].iter().filter_map(|why| drops.get(*why)).sum())
 }
 
 #[test]

@@ -48,11 +48,11 @@ fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Re
         let events = start(fabric, host, &["events"])?;
         prints(&events, &["is attached with"])?;
         let cases = [
-            ("239.1.1.1:9".to_owned(), "too much multicast", "--multicast-limit"),
-            ("255.255.255.255:9".to_owned(), "too many broadcasts", "--broadcast-limit"),
-            (format!("{}:9", weft_api::DNS_ADDRESS), "too many DNS queries", "--dns-limit"),
-            (format!("{}:68", other.address()), "rogue DHCP server", "--no-spoof-check"),
-            (format!("{gateway}:6783"), "container to a mesh port", "--vxlan-port"),
+            ("239.1.1.1:9".to_owned(), "multicast-limit", "--multicast-limit"),
+            ("255.255.255.255:9".to_owned(), "broadcast-limit", "--broadcast-limit"),
+            (format!("{}:9", weft_api::DNS_ADDRESS), "dns-limit", "--dns-limit"),
+            (format!("{}:68", other.address()), "rogue-dhcp", "--no-spoof-check"),
+            (format!("{gateway}:6783"), "mesh-port", "--vxlan-port"),
         ];
         for (to, reason, _) in &cases {
             deadline::until_true(reason, SOON, || {
@@ -70,16 +70,15 @@ fn each_limit_and_rule_names_its_container_and_the_setting_that_lifts_it() -> Re
             let lifts = |one: &problems::Problem| one.subject == name && one.remedy.text.contains(setting);
             ensure!(problems.iter().any(lifts), "{problems:#?}");
             ensure!(status.contains(&format!("{name}: {reason}")), "{status}");
-            let reason = reason.replace(' ', "-");
             let series =
                 format!("weft_container_dropped_frames_total{{container=\"{name}\",reason=\"{reason}\"");
             ensure!(metrics.sum(&series) > 0.0, "{series}");
         }
-        prints(&events, &["too much multicast", &format!("frames of {name}")])?;
+        prints(&events, &["multicast-limit", &format!("frames of {name}")])?;
 
         host.expect(&["detach", culprit.netns().name()])?;
         host.attach(&mut culprit)?;
-        ensure!(listed(host, &culprit, "too much multicast")? == 0, "a new container inherits no drops");
+        ensure!(listed(host, &culprit, "multicast-limit")? == 0, "a new container inherits no drops");
         Ok(())
     })
 }
@@ -97,8 +96,8 @@ fn a_full_set_of_counters_lets_no_frame_through() -> Result<()> {
         )?;
         let forged = frames::frame(frames::BROADCAST, [2, 0x99, 0, 0, 0, 1], b"forged");
         frames::send_frame(culprit.netns(), "eth0", &forged)?;
-        host.wait_status("the drop is counted", SOON, |status| status["drops"]["spoofed MAC address"] == 1)?;
-        ensure!(listed(host, &culprit, "spoofed MAC address")? == 0, "the set is not full");
+        host.wait_status("the drop is counted", SOON, |status| status["drops"]["spoofed-mac"] == 1)?;
+        ensure!(listed(host, &culprit, "spoofed-mac")? == 0, "the set is not full");
         ensure!(
             !kernel::forwarding(host.netns())?.concat().contains("02:99:00:00:00:01"),
             "the bridge saw it"
@@ -141,8 +140,8 @@ fn what_a_policy_drops_is_only_in_the_metrics() -> Result<()> {
         host.attach_with(&mut web, &["--name", "web"])?;
         host.attach_with(&mut other, &["--name", "other"])?;
         for (to, reason) in [
-            (format!("{}:9", web.address()), "isolated by web"),
-            ("255.255.255.255:9".to_owned(), "a broadcast to an isolated container"),
+            (format!("{}:9", web.address()), "policy-isolated"),
+            ("255.255.255.255:9".to_owned(), "policy-broadcast"),
         ] {
             deadline::until_true(reason, SOON, || {
                 send(&other, &to, 1)?;

@@ -77,14 +77,13 @@ fn the_remedy_gives_the_younger_container_another_address_and_changes_nothing_el
         let mut younger = fabric.container("younger")?;
         let address = first.attach(&mut older)?;
         remove(first, second)?;
-        let options =
-            "--id web --ifname net0 --name web --name www --group shop --label tier=front --no-default-route";
+        let options = "--id web --ifname net0 --name web --name www --namespace shop --label tier=front --no-default-route";
         let options = format!("{options} --address {address}/24");
         second.attach_with(&mut younger, &Vec::from_iter(options.split(' ')))?;
         let before = second.status()?["attachments"][0].take();
         relaunch(first, second)?;
 
-        follow_remedy(second, &[], Code::DuplicateAddress)?;
+        follow_remedy(second, Code::DuplicateAddress)?;
         wait_ended(first, Code::DuplicateAddress)?;
         let mut after = second.status()?["attachments"][0].take();
         for changed in ["addresses", "mac"] {

@@ -255,7 +255,7 @@ fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
         wait_reaches(from, to, SOON)?;
         // It checks the reverse path of IPv6 in every zone.
         site.loses("to container")?;
-        problems::follow_remedy(&site.hosts[0], &[], Code::FirewallDrops)?;
+        problems::follow_remedy(&site.hosts[0], Code::FirewallDrops)?;
         site.wait_works()?;
 
         system.run("firewall-cmd --reload")?;

@@ -126,7 +126,7 @@ fn a_dead_owner_whose_record_is_lost_is_removed_by_its_name() -> Result<()> {
             std::fs::remove_file(host.state_dir().join("directory"))?;
         }
         host::mesh(&mut hosts[..2], &["--range", "10.32.0.0/24"])?;
-        follow_remedy(&hosts[0], &[], Code::AddressesUnowned)?;
+        follow_remedy(&hosts[0], Code::AddressesUnowned)?;
         hosts[1].wait_status("two hosts own everything", LIMIT, |status| {
             owned(status) == 256 && status["ipam"]["owners"][2].is_null()
         })?;

@@ -16,8 +16,8 @@ use weft_tests::{Container, Fabric, Host, deadline, host, scenario};
 use crate::policy_gaps::{hears, shell};
 
 const SOON: Duration = Duration::from_secs(20);
-const NOT_ROUTED: &str = "inbound from outside --routed-subnets";
-const SPOOFED: &str = "inbound with a container's address";
+const NOT_ROUTED: &str = "inbound-not-routed";
+const SPOOFED: &str = "inbound-spoofed";
 const PORT: u16 = 5432;
 
 /// Returns the IPv4 and IPv6 addresses of a container, in a cluster with the prefix `fd00:32::/96`.

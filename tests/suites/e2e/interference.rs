@@ -181,20 +181,20 @@ fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> 
     scenario(|fabric| {
         let site = Site::new(fabric)?;
         let host = &site.hosts[0];
-        ensure!(follow_remedy(host, &[], Code::Sysctl)?.subject == "net.ipv6.conf.all.forwarding");
+        ensure!(follow_remedy(host, Code::Sysctl)?.subject == "net.ipv6.conf.all.forwarding");
         site.run("ip address add 192.0.2.9/24 dev weft")?;
-        follow_remedy(host, &[], Code::ForeignAddress)?;
+        follow_remedy(host, Code::ForeignAddress)?;
         for (damage, name) in
             [("", "all.arp_ignore=2"), ("ip address add 192.0.2.9/24 dev vpn0;", "vpn0.forwarding=0")]
         {
             site.run(&format!("{damage} sysctl -w net.ipv4.conf.{name}"))?;
-            follow_remedy(host, &[], Code::Sysctl)?;
+            follow_remedy(host, Code::Sysctl)?;
             site.works()?;
         }
         let everything = "ip route add default dev vpn0 table 52; ip rule add to 10.0.0.0/10 lookup 52";
         for damage in [everything, "ip -6 rule add to fd00::/8 prohibit"] {
             site.run(damage)?;
-            follow_remedy(host, &[], Code::RouteDiverted)?;
+            follow_remedy(host, Code::RouteDiverted)?;
             site.works()?;
         }
         for (damage, cure) in [
@@ -210,7 +210,7 @@ fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> 
             wait_ended(host, Code::RouteOverlap)?;
         }
         site.run("ip link add stray type veth; ip link set stray group 0x77656674")?;
-        follow_remedy(host, &[], Code::LeftoverInterface)?;
+        follow_remedy(host, Code::LeftoverInterface)?;
         site.works()
     })
 }

@@ -119,11 +119,31 @@ fn targets_survive_a_kill() -> Result<()> {
         hosts[0].peer_add(&hosts[1])?;
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(5))?;
         hosts[0].kill()?;
-        hosts[0].launch(&["--no-discovery", "--resume"])?;
+        hosts[0].launch(&["--no-discovery"])?;
         hosts[0].wait_ready()?;
         let status = hosts[0].wait_reaches(&["host2"], Duration::from_secs(6))?;
         let target = hosts[1].address().to_string();
         ensure!(status["targets"].to_string().contains(&target), "{}", status["targets"]);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_restart_keeps_the_added_targets_and_takes_the_others_from_the_config() -> Result<()> {
+    scenario(|fabric| {
+        let [dropped, added, forgotten] = ["10.99.0.201:6783", "10.99.0.202:6783", "10.99.0.203:6783"];
+        let mut host = fabric.host("host1")?;
+        host.launch(&[dropped, added, forgotten])?;
+        host.wait_answers()?;
+        host.weft(&["peer", "add", added])?;
+        ensure!(host.expect(&["peer", "forget", forgotten])?.contains("returns at a restart"));
+        for (configured, expected) in [(vec![forgotten], vec![added, forgotten]), (vec![], vec![added])] {
+            host.kill()?;
+            host.launch(&configured)?;
+            host.wait_answers()?;
+            let targets = host.status()?["targets"].take();
+            ensure!(targets == serde_json::json!(expected), "{targets}");
+        }
         Ok(())
     })
 }

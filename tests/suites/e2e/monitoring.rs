@@ -113,7 +113,7 @@ fn restart_plugin_as_advised(host: &Host, docker: &mut Docker) -> Result<()> {
             })?;
             docker.restart_plugin()
         });
-        follow_remedy(host, &[], Code::DockerPluginDown).map(drop)
+        follow_remedy(host, Code::DockerPluginDown).map(drop)
     })
 }
 

@@ -120,7 +120,7 @@ fn a_flood_of_queries_is_dropped_at_the_port_of_its_sender() -> Result<()> {
         let stage = Stage::new(fabric, 1)?;
         deadline::until_true("queries are dropped", SOON, || {
             stage.send("user", 10_000, |_| stage.evil.address())?;
-            stage.has_dropped("too many DNS queries")
+            stage.has_dropped("dns-limit")
         })?;
         stage.user_is_served()
     })
@@ -133,7 +133,7 @@ fn queries_from_containers_of_other_hosts_are_ignored() -> Result<()> {
         stage.hosts[0].expect(&["expose"])?;
         deadline::until_true("the query arrives and is dropped", SOON, || {
             stage.send("distant.example", 1, |_| stage.evil.address())?;
-            stage.has_dropped("DNS query from another host")
+            stage.has_dropped("remote-dns-query")
         })?;
         stage.user_is_served()?;
         ensure!(stage.resolver.heard("distant") == 0, "the resolver was asked");

@@ -152,7 +152,7 @@ fn policies_and_source_addresses_are_those_of_every_datapath() -> Result<()> {
         ensure!(reaches(other.netns(), web.address())?, "the policy allows it");
         ensure!(!reaches(containers[0].netns(), web.address())?, "the policy forbids it");
         hosts[0].wait_datapath(&hosts[1], "native", SECOND)?;
-        let is_counted = || Ok(Counters::of(&hosts[1])?.dropped("isolated by web") > 0.0);
+        let is_counted = || Ok(Counters::of(&hosts[1])?.dropped("policy-isolated") > 0.0);
         deadline::until_true("a drop is counted", 5 * SECOND, is_counted)?;
         Ok(())
     })

@@ -23,14 +23,15 @@ fn named(fabric: &Fabric, host: &Host, name: &str) -> Result<Container> {
     Ok(container)
 }
 
-/// Applies a set that isolates the containers with this name.
-fn apply_set(fabric: &Fabric, host: &Host, set: &str, name: &str) -> Result<weft_tests::Outcome> {
-    let file = fabric.home().join(format!("{set}.yaml"));
+/// Applies a policy that isolates the containers with this name.
+fn isolate(fabric: &Fabric, host: &Host, policy: &str, name: &str) -> Result<weft_tests::Outcome> {
+    let file = fabric.home().join(format!("{policy}.yaml"));
     std::fs::write(
         &file,
-        WEB.replace("{matchLabels: {name: web}}", &format!("{{matchLabels: {{name: {name}}}}}")),
+        WEB.replace("metadata: {name: web}", &format!("metadata: {{name: {policy}}}"))
+            .replace("{matchLabels: {name: web}}", &format!("{{matchLabels: {{name: {name}}}}}")),
     )?;
-    host.weft(&["policy", "apply", "--name", set, &file.display().to_string()])
+    host.weft(&["policy", "apply", &file.display().to_string()])
 }
 
 /// Waits until a host has the policies with these names, and no others.
@@ -99,13 +100,13 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
         let mut hosts = fabric.hosts(3)?;
         host::mesh(&mut hosts, &[])?;
         let other = named(fabric, &hosts[0], "other")?;
-        apply_set(fabric, &hosts[1], "old", "db")?.success("apply")?;
+        isolate(fabric, &hosts[1], "old", "db")?.success("apply")?;
         hosts[1].expect(&["publish", "10.99.0.50:80", "db:80"])?;
         hosts[1].expect(&["egress", "db", "10.99.0.51"])?;
-        wait_policies(&hosts[2], &["old:web"])?;
+        wait_policies(&hosts[2], &["old"])?;
         hosts[2].terminate()?;
-        apply_set(fabric, &hosts[1], "new", "web")?.success("apply")?;
-        hosts[1].expect(&["policy", "remove", "--name", "old"])?;
+        isolate(fabric, &hosts[1], "new", "web")?.success("apply")?;
+        hosts[1].expect(&["policy", "remove", "old"])?;
         hosts[1].expect(&["publish", "--remove", "10.99.0.50:80"])?;
         hosts[1].expect(&["reset", "--yes"])?;
         hosts[0].kill()?;
@@ -116,13 +117,13 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
         hosts[2].wait_status("it answers", SOON, |_| true)?;
         let web = named(fabric, &hosts[2], "web")?;
         ensure!(
-            hosts[2].netns().filters()?.contains("isolated by new:web"),
+            hosts[2].netns().filters()?.contains("policy-isolated new"),
             "its first container is not isolated"
         );
         wait_reaches(web.netns(), other.address(), SOON)?;
         ensure!(!reaches(other.netns(), web.address())?);
         for host in [&hosts[0], &hosts[2]] {
-            wait_policies(host, &["new:web"])?;
+            wait_policies(host, &["new"])?;
             host.wait_status("only egress is left", SOON, |status| {
                 status["published"][0].is_null() && status["egress"][0]["host"].is_string()
             })?;
@@ -135,29 +136,28 @@ fn a_host_that_was_offline_has_the_policies_for_its_first_container_and_revives_
 fn the_halves_of_a_broken_network_keep_their_policies_and_agree_afterwards() -> Result<()> {
     scenario(|fabric| {
         let (hosts, [web, front, other]) = two_hosts(fabric)?;
-        apply_set(fabric, &hosts[0], "both", "db")?.success("apply")?;
-        wait_policies(&hosts[1], &["both:web"])?;
+        isolate(fabric, &hosts[0], "both", "db")?.success("apply")?;
+        wait_policies(&hosts[1], &["both"])?;
         fabric.cut(&hosts[0], &hosts[1])?;
         // Versions count changes, so the second change on one side outranks the first on the other.
-        apply_set(fabric, &hosts[0], "both", "other")?.success("apply")?;
-        apply_set(fabric, &hosts[0], "left", "db")?.success("apply")?;
-        apply_set(fabric, &hosts[1], "both", "front")?.success("apply")?;
-        apply_set(fabric, &hosts[1], "both", "web")?.success("apply")?;
+        isolate(fabric, &hosts[0], "both", "other")?.success("apply")?;
+        isolate(fabric, &hosts[0], "left", "db")?.success("apply")?;
+        isolate(fabric, &hosts[1], "both", "front")?.success("apply")?;
+        isolate(fabric, &hosts[1], "both", "web")?.success("apply")?;
         fabric.heal()?;
-        hosts.iter().try_for_each(|host| wait_policies(host, &["both:web", "left:web"]))?;
+        hosts.iter().try_for_each(|host| wait_policies(host, &["both", "left"]))?;
         wait_reaches(web.netns(), other.address(), SOON)?;
         deadline::until_true("the higher version counts", SOON, || {
             Ok(!reaches(other.netns(), web.address())?)
         })?;
         for host in &hosts {
             ensure!(
-                host.weft(&["policy", "test", "other", "web", "80"])?.stdout
-                    == "denied by both:web (ingress)\n"
+                host.weft(&["policy", "test", "other", "web", "80"])?.stdout == "denied by both (ingress)\n"
             );
             ensure!(host.weft(&["policy", "test", &front.address().to_string(), "web", "80"])?.code == 0);
             let shown = host.expect(&["policy", "show"])?;
             ensure!(
-                shown.lines().any(|line| line.trim().starts_with("both:web") && line.contains(" web ")),
+                shown.lines().any(|line| line.trim().starts_with("both") && line.contains(" web ")),
                 "{shown}"
             );
         }
@@ -177,12 +177,12 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
             });
             std::fs::write(&file, policy.to_string())?;
             host.expect(&["policy", "apply", &file.display().to_string()])?;
-            apply_set(fabric, host, "both", backend)?.success("apply")?;
+            isolate(fabric, host, "both", backend)?.success("apply")?;
         }
         fabric.heal()?;
         for host in &hosts {
-            wait_policies(host, &["both:web", "host1", "host2"])?;
-            ensure!(wait_problem(host, Code::EntryConflict)?.subject == "policy/both");
+            wait_policies(host, &["both", "host1", "host2"])?;
+            ensure!(wait_problem(host, Code::EntryConflict)?.subject == "policy/default/both");
             let listed: Value = serde_json::from_str(&host.expect(&["entries", "-o", "json"])?)?;
             let mut entries = listed["entries"].as_array().context("no entries")?.iter();
             ensure!(
@@ -198,7 +198,7 @@ fn different_policies_survive_a_partition_and_the_loser_of_a_conflict_is_reporte
         fabric.heal()?;
         hosts[1].wait_reaches(&["host1"], 3 * SOON)?;
         let hash = hosts[0].status()?["policies"]["hash"].take();
-        follow_remedy(&hosts[1], &[], Code::EntryConflict)?;
+        follow_remedy(&hosts[1], Code::EntryConflict)?;
         wait_ended(&hosts[0], Code::EntryConflict)?;
         ensure!(hash.is_string() && hosts[0].status()?["policies"]["hash"] == hash, "a policy has changed");
         Ok(())
@@ -268,6 +268,39 @@ fn each_denied_connection_is_shown_once_on_every_host_and_a_flood_only_in_part()
             metrics.contains("weft_denied_connections_total{direction=\"ingress\",policy=\"web\"}"),
             "{metrics}"
         );
+        Ok(())
+    })
+}
+
+#[test]
+fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_one() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        hosts.chunks_mut(1).try_for_each(|alone| host::mesh(alone, &[]))?;
+        let changes = |host: &Host, line: &str| -> Result<bool> {
+            let words: Vec<&str> = line.split(' ').chain(["-o", "json"]).collect();
+            serde_json::from_str::<Value>(&host.expect(&words)?)?["changed"].as_bool().context("no `changed`")
+        };
+        let file = fabric.home().join("export.yaml");
+        let restores = |host: &Host| -> Result<bool> {
+            std::fs::write(&file, hosts[0].expect(&["policy", "export"])?)?;
+            changes(host, &format!("policy apply {}", file.display()))
+        };
+        ensure!(!restores(&hosts[0])?, "an empty export changes something");
+        apply(fabric, &hosts[0], WEB)?;
+        apply(fabric, &hosts[0], &WEB.replace("metadata: {", "metadata: {namespace: shop, "))?;
+        ensure!(!restores(&hosts[0])? && restores(&hosts[1])?);
+        wait_policies(&hosts[1], &["web", "shop/web"])?;
+        ensure!(hosts[0].status()?["policies"]["hash"] == hosts[1].status()?["policies"]["hash"]);
+
+        for line in [
+            "policy remove --all",
+            "publish 10.99.0.50:80 db:80",
+            "egress db 10.99.0.51",
+            "egress --remove db",
+        ] {
+            ensure!(changes(&hosts[0], line)? && !changes(&hosts[0], line)?, "{line}");
+        }
         Ok(())
     })
 }

@@ -96,13 +96,12 @@ fn a_container_is_closed_until_it_has_its_names_and_loses_no_packet() -> Result<
             if arrives {
                 deadline::until_true("the first datagram arrives", LIMIT, || Ok(hears(&server)))?;
             } else {
-                let is_denied = || Ok(Counters::of(&host)?.dropped("isolated by jail") > 0.0);
+                let is_denied = || Ok(Counters::of(&host)?.dropped("policy-isolated") > 0.0);
                 deadline::until_true("its policy denies the first datagram", LIMIT, is_denied)?;
                 ensure!(!hears(&server));
             }
         }
-        let is_counted =
-            || Ok(Counters::of(&host)?.dropped("the container's policies are not known yet") > 0.0);
+        let is_counted = || Ok(Counters::of(&host)?.dropped("policy-pending") > 0.0);
         deadline::until_true("the frames of closed ports are counted", LIMIT, is_counted).map(drop)
     })
 }
@@ -134,7 +133,7 @@ fn a_cut_off_router_is_named_and_enforces_its_saved_policies_on_new_containers_t
     scenario(|fabric| {
         let (mut hosts, [web, front, other]) = two_hosts(fabric)?;
         let peer = hosts[0].address().to_string();
-        let is_in_force = || Ok(apply(fabric, &hosts[0], JAIL)? == "1 policy applied to the cluster\n");
+        let is_in_force = || Ok(apply(fabric, &hosts[0], JAIL)? == "1 policy unchanged\n");
         deadline::until_true("both hosts enforce the first policy", LIMIT, is_in_force)?;
         hosts[1].terminate()?;
         shell(&hosts[1], CUT)?;
@@ -207,6 +206,7 @@ fn policies_that_every_host_has_lost_keep_the_containers_closed_until_they_are_a
         wait_closed(&host, 3)?;
         let refused = host.weft(&["attach", "--timeout", "1s", "--name", "web", web.netns().name()])?;
         ensure!(refused.code == 4 && refused.stderr.contains("weft policy apply"), "{refused:?}");
+        ensure!(host.status()?["ready"] == false && host.weft(&["policy", "export"])?.code == 1);
 
         apply(fabric, &host, WEB)?;
         host.attach_with(&mut web, &["--name", "web"])?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use weft_api::{Client, Request, SentPolicies};
 use weft_gossip::{BootId, ClusterEntry, Entropy, Identity, Incarnation, Keyring, Mesh, MeshConfig};
 use weft_policy::Policies;
-use weft_router::policy::entries::PolicySet;
+use weft_router::policy::entries::AppliedPolicy;
 use weft_router::store::io::Store;
 use weft_tests::policies::file::{WEB, apply};
 use weft_tests::problems::{Code, in_status, wait_ended, wait_problem};
@@ -46,10 +46,13 @@ fn write_policy(host: &Host, spec: &Value) -> Result<()> {
         directory: Vec::new(),
     };
     let mut mesh = Mesh::new(config, Entropy::seeded(1), deadline::now());
-    let set = PolicySet(
-        json!([{"kind": "NetworkPolicy", "namespace": "", "name": "web", "spec": spec}]).to_string(),
+    let policy = AppliedPolicy(
+        json!({"kind": "NetworkPolicy", "namespace": "", "name": "web", "spec": spec}).to_string(),
     );
-    mesh.set_cluster_entry(ClusterEntry::new(&PolicySet::id_of("", "web"), Some(&set)), deadline::now())?;
+    mesh.set_cluster_entry(
+        ClusterEntry::new(&AppliedPolicy::id_of("", "web"), Some(&policy)),
+        deadline::now(),
+    )?;
     state.cluster_entries = mesh.cluster_entries().snapshot();
     Ok(store.save(&state.encode())?)
 }
@@ -82,7 +85,7 @@ fn a_policy_of_a_later_version_opens_no_container_and_every_router_reports_it() 
         let other = attached(&hosts[1], "other")?;
         let lone = attached(&hosts[2], "lone")?;
         let policy = WEB.strip_suffix("      ports: [{port: 80}]\n").context("the policy has a port")?;
-        let is_in_force = || Ok(apply(fabric, &hosts[0], policy)? == "1 policy applied to the cluster\n");
+        let is_in_force = || Ok(apply(fabric, &hosts[0], policy)? == "1 policy unchanged\n");
         deadline::until_true("all hosts enforce the policy", LIMIT, is_in_force)?;
         wait_reaches(other.netns(), lone.address(), LIMIT)?;
         let is_restricted = || {

@@ -119,7 +119,7 @@ fn the_secret_can_be_kept_off_all_hosts() -> Result<()> {
         [founder, member, new].into_iter().try_for_each(Server::wait_healthy)?;
         founder.says(&format!("peer remove --force host3 {KEY}"), 0, "locked it out")?;
         new.wait_refused("revoked")?;
-        founder.weft("policy remove default --key-file - < /root/secret")?;
+        founder.weft("policy remove --all --key-file - < /root/secret")?;
         wait_arrives(&workload.shop, &workload.web)?;
         founder.says("token", 1, "--key-file")?;
         ensure!(!founder.stores(&founder.shell("cat /root/secret")?)?, "the router has stored the secret");

@@ -114,7 +114,7 @@ fn a_reload_applies_peers_reports_other_changes_and_rejects_a_bad_file() -> Resu
         ensure!(check()?.code == 2);
         fs::write(file(&host, "secret"), &secret)?;
         ensure!(check()?.code == 0);
-        problems::follow_remedy(&host, &[], Code::ConfigNotApplied)?;
+        problems::follow_remedy(&host, Code::ConfigNotApplied)?;
         ensure!(host.status()?["targets"] == serde_json::json!([]));
         Ok(())
     })

@@ -64,7 +64,8 @@ fn a_removed_peer_that_returns_claims_again_the_addresses_of_its_containers() ->
         hosts[1].attach_with(&mut fabric.container("outside")?, &["--address", "10.200.0.1/24"])?;
         hosts[0].kill()?;
         hosts[1].wait_reaches(&[], Duration::from_secs(5))?;
-        hosts[1].expect(&["peer", "remove", "--force", "host1"])?;
+        let printed = hosts[1].expect(&["peer", "remove", "--force", "host1", "-o", "json"])?;
+        ensure!(printed.contains(r#""locked_out": false"#), "an admin can come back: {printed}");
         // host2 now owns the space, and allocates one of the two addresses again.
         let address = format!("{}/24", taken.address());
         let mut usurper = fabric.container("usurper")?;

@@ -173,8 +173,12 @@ fn a_router_starts_again_and_again_with_a_full_disk() -> Result<()> {
         shell(pair.hosts[0].netns(), &format!("rm -f {}/*.new", pair.hosts[0].state_dir().display()))?;
         disk.fill()?;
         for _ in 0..3 {
-            pair.restart_after("true", &[])?;
+            let peer = pair.hosts[1].address().to_string();
+            pair.hosts[0].kill()?;
+            pair.hosts[0].launch(&[&peer])?;
+            pair.hosts[0].wait_answers()?;
             wait_problem(&pair.hosts[0], Code::StateUnwritable)?;
+            ensure!(pair.hosts[0].status()?["ready"] == false);
             pair.talks()?;
         }
         disk.free()?;

@@ -120,7 +120,7 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
         ensure!(hosts[0].weft(&["policy", "test", "front", "wbe", "80"])?.code == 2);
         deadline::until_true("a drop is counted", 5 * SECOND, || {
             let counters = Counters::of(&hosts[0])?;
-            Ok(counters.dropped("isolated by web") > 0.0
+            Ok(counters.dropped("policy-isolated") > 0.0
                 && counters.sum("weft_container_dropped_frames") > 0.0)
         })?;
 
@@ -141,7 +141,7 @@ fn policies_are_shown_tested_counted_and_outlive_their_router() -> Result<()> {
     })
 }
 
-/// What `kubectl get -o yaml` prints for an application whose database admits its own `web`, and the group `ops`.
+/// What `kubectl get -o yaml` prints for an application whose database admits its own `web`, and the namespace `ops`.
 const EXPORTED: &str = "apiVersion: v1
 kind: List
 items:
@@ -159,7 +159,7 @@ items:
 ";
 
 #[test]
-fn files_from_kubernetes_select_by_label_and_group_and_add_up() -> Result<()> {
+fn files_from_kubernetes_select_by_label_and_namespace_and_add_up() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
@@ -168,8 +168,8 @@ fn files_from_kubernetes_select_by_label_and_group_and_add_up() -> Result<()> {
             hosts[host].attach_with(&mut container, &flags.split(' ').collect::<Vec<_>>())?;
             Ok(container)
         };
-        let db = attach(0, "db", "--group shop --label app=db --label port.weft.internal/echo=7007/udp")?;
-        let web = attach(1, "web", "--group shop --label app=web")?;
+        let db = attach(0, "db", "--namespace shop --label app=db --label port.weft.internal/echo=7007/udp")?;
+        let web = attach(1, "web", "--namespace shop --label app=web")?;
         let namesake = attach(1, "namesake", "--label app=web")?;
         let _echo = Echo::start(db.netns())?;
         let becomes = |what: &str, from: &Container, answered: bool| {
@@ -189,9 +189,9 @@ fn files_from_kubernetes_select_by_label_and_group_and_add_up() -> Result<()> {
             said.contains("skipped 1 of kind ServiceAccount") && said.contains("metadata.name=ops"),
             "{said}"
         );
-        becomes("the web without a group is kept out", &namesake, false)?;
+        becomes("the web without a namespace is kept out", &namesake, false)?;
         becomes("the web of shop is admitted", &web, true)?;
-        becomes("a container of ops is admitted", &attach(1, "probe", "--group ops")?, true)?;
+        becomes("a container of ops is admitted", &attach(1, "probe", "--namespace ops")?, true)?;
 
         let refused = apply("bad.yaml", &EXPORTED.replace("UDP", "udp"))?;
         let place = "bad.yaml: NetworkPolicy db: spec.ingress[0].ports[0].protocol";
@@ -203,7 +203,7 @@ fn files_from_kubernetes_select_by_label_and_group_and_add_up() -> Result<()> {
             "a second file deletes the first"
         );
 
-        hosts[0].expect(&["policy", "remove", "--policy", "shop/db"])?;
+        hosts[0].expect(&["policy", "remove", "shop/db"])?;
         becomes("db is open again", &namesake, true)?;
         ensure!(hosts[0].expect(&["policy", "show"])?.contains("name=front"), "the other policy is gone");
         Ok(())

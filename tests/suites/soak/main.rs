@@ -138,7 +138,7 @@ fn churn(fabric: &Fabric, hosts: &[Host], round: usize) -> Result<()> {
     ensure!(carry(client, server, &data)? == data, "the data arrived garbled");
     ensure!(!reaches(stranger.netns(), server.address())?, "the policy does not hold");
     host(2).expect(&["publish", "--remove", VIP])?;
-    host(3).expect(&["policy", "remove"])?;
+    host(3).expect(&["policy", "remove", "--all"])?;
     for (number, container) in containers.iter().enumerate() {
         host(number).expect(&["detach", container.netns().name()])?;
     }

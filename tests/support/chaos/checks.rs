@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use ipnet::Ipv4Net;
 use weft_api::{Request, Response};
 
-use super::clients::{POLICY_MARK, POLICY_SETS, weft};
+use super::clients::{POLICIES, POLICY_MARK, weft};
 use super::cluster::{Cluster, MACHINES, Machine, RANGE};
 use super::starts::{GUARDED, VIP};
 use crate::host::address_in;
@@ -189,7 +189,7 @@ impl Cluster<'_> {
             }
             deadline::until("a host is hidden", CONVERGE, || self.hide(&machine).map(Some))?;
         }
-        policies(&first)?.keys().try_for_each(|set| self.write_policy(&first, set, None))
+        policies(&first)?.keys().try_for_each(|name| self.write_policy(&first, name, None))
     }
 
     fn holders(&self) -> Vec<Holder> {
@@ -308,7 +308,9 @@ impl Cluster<'_> {
             };
             let mut names = BTreeMap::new();
             for endpoint in endpoints {
-                for address in endpoint.addresses.iter().filter_map(|address| address_in(address).ok()) {
+                for address in
+                    endpoint.addresses.iter().filter_map(|address| address_in(&address.to_string()).ok())
+                {
                     names.insert((endpoint.nickname.clone(), address), endpoint.names.clone());
                 }
             }
@@ -327,9 +329,12 @@ impl Cluster<'_> {
 
     fn check_policies(&self) -> Result<()> {
         let (policies, ledger) = (self.agreed(policies)?, self.ledger());
-        for set in POLICY_SETS {
-            let (found, outcomes) = (policies.get(set).map(String::as_str), ledger.outcomes(set));
-            ensure!(outcomes.contains(&found), "the set {set} has {found:?} instead of one of {outcomes:?}");
+        for name in POLICIES {
+            let (found, outcomes) = (policies.get(name).map(String::as_str), ledger.outcomes(name));
+            ensure!(
+                outcomes.contains(&found),
+                "the policy {name} has {found:?} instead of one of {outcomes:?}"
+            );
         }
         Ok(())
     }
@@ -394,9 +399,12 @@ fn check_kept(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// The name of the policy in each set.
+/// Returns the version of each policy, by name.
 fn policies(machine: &Machine) -> Result<BTreeMap<String, String>> {
     let Response::Policies(policies) = machine.call(&Request::PolicyShow)? else { bail!("no policies") };
-    let names = policies.iter().filter_map(|policy| policy.name.split_once(':'));
-    Ok(names.map(|(set, name)| (set.to_owned(), name.to_owned())).collect())
+    let version = |selector: &str| {
+        let absent_label = selector.split_once("without ").unwrap_or_default().1;
+        absent_label.chars().take_while(char::is_ascii_alphanumeric).collect::<String>()
+    };
+    Ok(policies.into_iter().map(|policy| (policy.name, version(&policy.selects))).collect())
 }

@@ -22,7 +22,7 @@ use crate::{Container, Netns, deadline};
 const FULL: std::ops::Range<usize> = 16..28;
 /// For this long, half of all new containers go to the same machine, so that it needs the others' addresses.
 const BUSY_SECONDS: u64 = 5;
-pub(super) const POLICY_SETS: [&str; 3] = ["red", "green", "blue"];
+pub(super) const POLICIES: [&str; 3] = ["red", "green", "blue"];
 /// A network that only the policies mention.
 pub(super) const POLICY_MARK: &str = "203.0.113.";
 
@@ -269,46 +269,50 @@ impl Cluster<'_> {
         containers.iter().for_each(|tenant| self.ledger().end(tenant.lease));
     }
 
-    /// Changes a policy set or the address of a bridge. Only one client does this, so the order of changes is known.
+    /// Changes a policy or the address of a bridge. Only one client does this, so the order of changes is known.
     pub(super) fn administer(&self, rng: &mut StdRng) {
         deadline::pause(Duration::from_millis(rng.random_range(100..900)));
         let machine = self.machine(rng.random_range(0..MACHINES));
-        let set = POLICY_SETS[rng.random_range(0..POLICY_SETS.len())];
+        let policy = POLICIES[rng.random_range(0..POLICIES.len())];
         // The ledger has the outcome.
         let _ = match rng.random_range(0..8) {
             _ if !machine.has_clients() => Ok(()),
-            0..3 => self.write_policy(&machine, set, Some(&draw_name(rng))),
-            3 => self.write_policy(&machine, set, None),
+            0..3 => self.write_policy(&machine, policy, Some(&draw_name(rng))),
+            3 => self.write_policy(&machine, policy, None),
             4..7 => self.expose(&machine),
             _ => self.hide(&machine),
         };
     }
 
-    /// Applies a policy that selects the containers with this name and admits all pings, or removes the set.
-    pub(super) fn write_policy(&self, machine: &Machine, set: &str, selects: Option<&str>) -> Result<()> {
+    /// Applies a policy that selects the containers with this name and admits all pings, or removes it.
+    pub(super) fn write_policy(&self, machine: &Machine, policy: &str, selects: Option<&str>) -> Result<()> {
         let asked = self.ledger().now();
-        let policy = selects.map(|_| format!("at{}", asked.as_millis()));
-        let answer = if let Some(policy) = &policy {
+        let version = selects.map(|_| format!("at{}", asked.as_millis()));
+        let answer = if let Some(version) = &version {
             let from = [RANGE, &format!("{POLICY_MARK}0/24")].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
-            let spec =
-                json!({"podSelector": {"matchLabels": {"name": selects}}, "ingress": [{"from": from}]});
-            self.apply(machine, set, policy, &spec)
+            // The version is a label that no container has.
+            let absent = json!({"key": version, "operator": "DoesNotExist"});
+            let selector = json!({"matchLabels": {"name": selects}, "matchExpressions": [absent]});
+            self.apply(machine, policy, &json!({"podSelector": selector, "ingress": [{"from": from}]}))
         } else {
-            weft(machine, &["policy", "remove", set])
+            weft(machine, &["policy", "remove", policy])
         };
-        self.note(machine, &format!("sets {set} to {policy:?}"), &answer);
-        let write = Write { policy, machine: machine.number, asked, is_acknowledged: answer.is_ok() };
+        self.note(machine, &format!("sets {policy} to {version:?}"), &answer);
+        if answer.as_ref().is_err_and(|error| format!("{error:#}").contains("nothing was removed")) {
+            return Ok(());
+        }
+        let write = Write { version, machine: machine.number, asked, is_acknowledged: answer.is_ok() };
         self.ledger().acknowledged_writes += usize::from(answer.is_ok());
-        self.ledger().writes.entry(set.to_owned()).or_default().push(write);
+        self.ledger().writes.entry(policy.to_owned()).or_default().push(write);
         answer.map(drop)
     }
 
-    /// Runs `weft policy apply` for a set with one policy.
-    pub(super) fn apply(&self, machine: &Machine, set: &str, policy: &str, spec: &Value) -> Result<String> {
+    /// Runs `weft policy apply` for one policy.
+    pub(super) fn apply(&self, machine: &Machine, policy: &str, spec: &Value) -> Result<String> {
         let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": policy}, "spec": spec});
         let file = self.fabric.home().join("policy.json");
         std::fs::write(&file, object.to_string())?;
-        weft(machine, &["policy", "apply", "--name", set, &file.to_string_lossy()])
+        weft(machine, &["policy", "apply", &file.to_string_lossy()])
     }
 
     pub(super) fn expose(&self, machine: &Machine) -> Result<()> {
@@ -330,7 +334,7 @@ impl Cluster<'_> {
 
     /// Records an address that a bridge has without a client's knowledge, because it may have won a duplicate.
     pub(super) fn find_bridge(&self, machine: &Machine) -> Result<()> {
-        let exposed = machine.status()?.exposed;
+        let exposed = Vec::from_iter(machine.status()?.exposed.iter().map(ToString::to_string));
         let mut tenants = machine.tenants();
         if let (None, Ok(address)) = (tenants.bridge, first_address(&exposed.join("\n"))) {
             tenants.bridge = Some(self.ledger().begin(address, machine.number, tenants.hidden));

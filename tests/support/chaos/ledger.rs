@@ -39,11 +39,11 @@ impl Lease {
     }
 }
 
-/// An attempt to apply or remove a policy set.
+/// An attempt to apply or remove a policy.
 #[derive(Debug)]
 pub(super) struct Write {
-    /// The name of the set's only policy; `None` for a removal.
-    pub(super) policy: Option<String>,
+    /// The policy's version; `None` for a removal.
+    pub(super) version: Option<String>,
     pub(super) machine: usize,
     pub(super) asked: Duration,
     pub(super) is_acknowledged: bool,
@@ -54,7 +54,7 @@ pub(super) struct Write {
 pub(super) struct Ledger {
     start: Instant,
     pub(super) leases: Vec<Lease>,
-    /// The writes to each policy set, oldest first.
+    /// The writes to each policy, oldest first.
     pub(super) writes: BTreeMap<String, Vec<Write>>,
     /// The number of acknowledged writes, including those that `writes` no longer has.
     pub(super) acknowledged_writes: usize,
@@ -144,16 +144,16 @@ impl Ledger {
         self.forgot.get(&machine).is_none_or(|forgot| *forgot < asked)
     }
 
-    /// The policies that a set may have in the end. Writes on different machines may be concurrent, so only a durable
+    /// The versions that a policy may have in the end. Writes on different machines may be concurrent, so only a durable
     /// write on the same machine is sure to replace another.
-    pub(super) fn outcomes(&self, set: &str) -> Vec<Option<&str>> {
-        let writes = self.writes.get(set).map_or(&[][..], Vec::as_slice);
+    pub(super) fn outcomes(&self, policy: &str) -> Vec<Option<&str>> {
+        let writes = self.writes.get(policy).map_or(&[][..], Vec::as_slice);
         let is_durable = |write: &Write| write.is_acknowledged && self.remembers(write.machine, write.asked);
         let is_replaced = |write: &Write| {
             let replaces = |later: &Write| later.machine == write.machine && later.asked > write.asked;
             is_durable(write) && writes.iter().any(|later| replaces(later) && is_durable(later))
         };
-        let left = writes.iter().filter(|write| !is_replaced(write)).map(|write| write.policy.as_deref());
+        let left = writes.iter().filter(|write| !is_replaced(write)).map(|write| write.version.as_deref());
         left.chain((!writes.iter().any(is_durable)).then_some(None)).collect()
     }
 

@@ -13,7 +13,7 @@ use super::schedule::{Disk, Mistake};
 use crate::deadline;
 use crate::traffic::{reaches, wait_reaches};
 
-/// The name of the containers that accept no connection, and of the policy set that says so.
+/// The name of the containers that accept no connection, and of the policy that says so.
 pub(super) const GUARDED: &str = "guarded";
 /// An egress VIP in the first site, for a name that no container has.
 pub(super) const VIP: [&str; 2] = ["nobody", "10.99.0.200"];
@@ -33,7 +33,7 @@ impl Cluster<'_> {
     /// When they do not arrive.
     pub fn guard(&self) -> Result<()> {
         let spec = json!({"podSelector": {"matchLabels": {"name": GUARDED}}});
-        self.apply(&self.machine(0), GUARDED, GUARDED, &spec)?;
+        self.apply(&self.machine(0), GUARDED, &spec)?;
         weft(&self.machine(0), &["egress", VIP[0], VIP[1]])?;
         self.wait_for(super::Check::Kept)
     }

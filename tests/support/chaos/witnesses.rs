@@ -61,7 +61,7 @@ fn named_addresses(machine: &Machine, peer: &str) -> Option<BTreeSet<(Ipv4Addr, 
     let Response::Endpoints(endpoints) = ask(machine, &Request::Endpoints)? else { return None };
     let mut named = BTreeSet::new();
     for endpoint in endpoints.iter().filter(|endpoint| endpoint.peer == peer) {
-        for address in endpoint.addresses.iter().filter_map(|address| address_in(address).ok()) {
+        for address in endpoint.addresses.iter().filter_map(|address| address_in(&address.to_string()).ok()) {
             named.extend(endpoint.names.iter().map(|name| (address, name.clone())));
         }
     }

@@ -15,13 +15,13 @@ spec:
       ports: [{port: 80}]
 ";
 
-/// Makes `policies`, which may be empty, the only ones of the default set.
+/// Makes `policies` the only ones of their namespaces. An empty text removes all policies.
 ///
 /// # Errors
 /// When `weft policy apply` fails.
 pub fn apply(fabric: &Fabric, host: &Host, policies: &str) -> Result<String> {
     if policies.is_empty() {
-        return host.expect(&["policy", "remove"]);
+        return host.expect(&["policy", "remove", "--all"]);
     }
     let file = fabric.home().join(format!("{}.yaml", host.name()));
     std::fs::write(&file, policies)?;

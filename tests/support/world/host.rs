@@ -149,7 +149,6 @@ impl Host {
         };
         state.launch.cluster_id = state.launch.cluster_id.or(self.launch.founding.cluster_id());
         state.launch.incarnation += 1;
-        state.launch.adopt_targets(&self.launch.targets(), false);
         self.disk.begin(state.encode(), None);
         if self.disk.finish().is_err() {
             return Ok(false);

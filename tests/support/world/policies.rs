@@ -1,10 +1,10 @@
 //! Network policies in the simulated cluster: the administrator's changes, Docker's late names, and the invariant.
 //!
-//! After every step, a container must be unreachable if a policy set on its host's disk isolates it. The check runs a
+//! After every step, a container must be unreachable if a policy on its host's disk isolates it. The check runs a
 //! packet through the nftables rules in the host's kernel. There are two exceptions:
 //!
-//! - A set that the administrator has asked to remove may be gone from the kernel before it is gone from the disk.
-//! - Disk and kernel are written in parallel. So until the reconciler is idle for the first time after a set was saved,
+//! - A policy that the administrator has asked to remove may be gone from the kernel before it is gone from the disk.
+//! - Disk and kernel are written in parallel. So until the reconciler is idle for the first time after a policy was saved,
 //!   the containers that are older than the save may still be open.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use weft_fastpath::{BridgeName, Enforcement, PortId};
 use weft_gossip::ClusterEntry;
 use weft_nftables::state;
 use weft_policy::{Kind, Object};
-use weft_router::policy::entries::PolicySet;
+use weft_router::policy::entries::AppliedPolicy;
 use weft_router::store::State;
 
 use super::World;
@@ -41,7 +41,7 @@ pub enum Policies {
     /// No policy is ever applied, so no host may keep a policy table.
     #[default]
     Never,
-    /// Policy sets are applied and removed while faults occur, and every other container gets its name late.
+    /// Policies are applied and removed while faults occur, and every other container gets its name late.
     Changing,
     /// The same, but a kernel loses its policy tables when its router stops. This must violate the invariant.
     LostWithTheRouter,
@@ -51,8 +51,8 @@ pub enum Policies {
 #[derive(Debug, Default)]
 pub(super) struct PolicyLog {
     mode: Policies,
-    /// The containers that each set isolates, without the sets whose removal was requested.
-    sets: BTreeMap<String, BTreeSet<usize>>,
+    /// The containers that each policy isolates, without the policies whose removal was requested.
+    applied: BTreeMap<String, BTreeSet<usize>>,
     changes: u64,
     hosts: BTreeMap<HostId, Checked>,
 }
@@ -61,7 +61,7 @@ pub(super) struct PolicyLog {
 #[derive(Debug, Default)]
 struct Checked {
     disk: Vec<u8>,
-    /// The sets on that disk, each with the number of the first container for which it must be in the kernel.
+    /// The policies on that disk, each with the number of the first container for which it must be in the kernel.
     saved: BTreeMap<String, usize>,
     enforcement: Arc<Enforcement>,
     connected: Vec<(usize, IpAddr)>,
@@ -125,16 +125,16 @@ impl World {
         }
     }
 
-    /// Applies a new set on a random admin, or removes one. A set is never changed, so no conflict can loosen it.
+    /// Applies a new policy on a random admin, or removes one. A policy is never changed, so no conflict can loosen it.
     fn change_policies(&mut self) {
         if self.now() >= self.faults.until {
             return;
         }
-        let removed = self.policies.sets.keys().choose(&mut self.rng).cloned();
+        let removed = self.policies.applied.keys().choose(&mut self.rng).cloned();
         if let Some(name) = removed.filter(|_| self.rng.random_ratio(1, 3)) {
-            self.policies.sets.remove(&name);
+            self.policies.applied.remove(&name);
             let host = self.draw_admin();
-            self.write_set(host, &name, None);
+            self.write_policy(host, &name, None);
         } else {
             let all = 0..self.containers.len() + FUTURE;
             let selected = all.filter(|at| *at == 0 || self.rng.random_ratio(1, 4)).collect();
@@ -145,16 +145,17 @@ impl World {
         self.network.after(pause, Self::change_policies);
     }
 
-    /// Applies a new set that isolates these containers.
+    /// Applies a new policy that isolates these containers.
     pub(super) fn apply_policy(&mut self, host: HostId, selected: &BTreeSet<usize>) {
-        let name = format!("set{}", self.policies.changes + 1);
-        self.policies.sets.insert(name.clone(), selected.clone());
-        self.write_set(host, &name, Some(&isolate(selected)));
+        let name = format!("isolate{}", self.policies.changes + 1);
+        let id = AppliedPolicy::id_of("", &name);
+        self.policies.applied.insert(id.clone(), selected.clone());
+        self.write_policy(host, &id, Some(&isolate(name, selected)));
     }
 
-    fn write_set(&mut self, host: HostId, name: &String, set: Option<&PolicySet>) {
+    fn write_policy(&mut self, host: HostId, name: &String, policy: Option<&AppliedPolicy>) {
         self.policies.changes += 1;
-        let entry = ClusterEntry::new(name, set);
+        let entry = ClusterEntry::new(name, policy);
         let hex = entry.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         let request = Request::SetClusterEntries { entries: vec![hex] };
         self.run_operation(Operation::SendRequest(host, request));
@@ -176,7 +177,7 @@ impl World {
         self.network.after(pause, Self::name_containers);
     }
 
-    /// Checks that no container is less restricted than the policy sets that its router has saved.
+    /// Checks that no container is less restricted than the policies that its router has saved.
     pub(super) fn check_policies(&mut self) {
         for host in (0..self.hosts.len()).filter(|_| self.policies.changes > 0).collect::<Vec<_>>() {
             if self.policies.mode == Policies::LostWithTheRouter && self.hosts[host].router.is_none() {
@@ -193,7 +194,7 @@ impl World {
         let is_idle = host.router.as_ref().is_some_and(|router| !router.kernel_is_busy);
         if last.disk != disk {
             let first = |name: &String| last.saved.get(name).copied().unwrap_or(self.containers.len());
-            last.saved = saved_sets(disk).into_iter().map(|name| (name.clone(), first(&name))).collect();
+            last.saved = saved_policies(disk).into_iter().map(|name| (name.clone(), first(&name))).collect();
             last.disk = disk.to_vec();
         } else if Arc::ptr_eq(&last.enforcement, &kernel.enforcement)
             && last.is_idle == is_idle
@@ -207,7 +208,7 @@ impl World {
             last.saved.values_mut().for_each(|first| *first = 0);
         }
         for &(container, address) in &last.connected {
-            let selects = |name| self.policies.sets.get(name).is_some_and(|all| all.contains(&container));
+            let selects = |name| self.policies.applied.get(name).is_some_and(|all| all.contains(&container));
             let isolating = last.saved.iter().find(|(name, first)| container >= **first && selects(*name));
             if let Some((name, _)) = isolating.filter(|_| kernel.lets_in(container, address)) {
                 return Err(format!("c{container} is open, although host{at} has saved the policy {name}"));
@@ -229,9 +230,9 @@ impl World {
     }
 }
 
-/// Returns a set that isolates these containers. It opens only ports that no traffic uses, so that the rules have
+/// Returns a policy that isolates these containers. It opens only ports that no traffic uses, so that the rules have
 /// address sets: one with all containers, and one with the selected ones.
-fn isolate(containers: &BTreeSet<usize>) -> PolicySet {
+fn isolate(name: String, containers: &BTreeSet<usize>) -> AppliedPolicy {
     let names: Vec<String> = containers.iter().copied().map(id).collect();
     let selector =
         serde_json::json!({"matchExpressions": [{"key": "name", "operator": "In", "values": names}]});
@@ -242,15 +243,15 @@ fn isolate(containers: &BTreeSet<usize>) -> PolicySet {
     let policy = Object {
         kind: Kind::NetworkPolicy,
         namespace: String::new(),
-        name: "isolate".to_owned(),
+        name,
         spec: serde_json::json!({"podSelector": selector, "ingress": ingress}),
     };
-    PolicySet(serde_json::to_string(&[policy]).expect("a policy is JSON"))
+    AppliedPolicy::from(&policy)
 }
 
-/// Returns the names of the policy sets in a state file.
-fn saved_sets(disk: &[u8]) -> Vec<String> {
+/// Returns the names of the policies in a state file.
+fn saved_policies(disk: &[u8]) -> Vec<String> {
     let entries = State::decode(disk).map(|state| state.cluster_entries).unwrap_or_default();
-    let sets = entries.iter().filter_map(ClusterEntry::read::<PolicySet>);
-    sets.filter_map(|(name, set)| set.readable().map(|_| name)).collect()
+    let policies = entries.iter().filter_map(ClusterEntry::read::<AppliedPolicy>);
+    policies.filter_map(|(name, policy)| policy.readable().map(|_| name)).collect()
 }

@@ -186,7 +186,7 @@ fn node_config(
         listen_port: ports.mesh,
         gateway: launch.features.is_gateway().then_some(ports.mesh),
         discovery: true,
-        targets: state.launch.targets.iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
+        targets: launch.targets().iter().filter_map(|target| target.parse::<Target>().ok()).collect(),
         cluster_entries: weft_gossip::EntryBatch::default(),
         directory,
     };

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::{join, join_all};
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use weft_api::{
@@ -274,10 +274,11 @@ impl Reconciler {
         let inspected = self.inspected.lock().await;
         let resolver = |known: &Attachment| {
             let one = inspected.get(&known.netns).filter(|one| !one.container.has_dns())?;
+            let IpNet::V4(address) = known.addresses.first()? else { return None };
             Some(Resolver {
                 id: one.id.clone(),
                 endpoint: known.netns.clone(),
-                address: known.addresses.first()?.parse::<Ipv4Net>().ok()?.addr(),
+                address: address.addr(),
                 namespaces: one.container.namespaces(),
                 is_internal: one.is_internal,
             })

@@ -36,7 +36,7 @@ impl Container {
     /// Finds a Compose service that is meant for Weft, because it has the router's DNS server, but is on none of the
     /// `weft_networks`. Returns Docker's name for the container, and the finding.
     pub(crate) fn left_out(&self, weft_networks: &BTreeSet<String>) -> Option<(String, IgnoredOption)> {
-        let is_meant = self.group().is_some() && self.uses_router_dns();
+        let is_meant = self.namespace().is_some() && self.uses_router_dns();
         let is_left_out = self.settings.networks.keys().all(|name| !weft_networks.contains(name));
         let network = self.settings.networks.keys().next().filter(|_| is_meant && is_left_out)?;
         let ignored = IgnoredOption {

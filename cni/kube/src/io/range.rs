@@ -95,12 +95,13 @@ impl RangeController {
     }
 
     async fn check(&self, router: &Router) -> Result<()> {
-        let Some(text) = router.status().await?.ipam.range else { return Ok(()) };
+        let Some(range) = router.status().await?.ipam.range else { return Ok(()) };
+        let text = range.to_string();
         // Save the range, so that it is kept if WEFT_RANGE is removed.
         if self.files.range()? != text {
             self.files.save_range(&text)?;
         }
-        let (range, networks) = (text.parse()?, self.networks().await?);
+        let networks = self.networks().await?;
         let mut problems = Vec::from_iter(networks.collision(range).or(networks.outside_cluster_cidr(range)));
         if self.configured.is_none() {
             let recorded = match self.recorded().await? {

@@ -15,11 +15,11 @@ fn objects(namespace: &str, spec: Value) -> Objects {
         (Some("my_blog"), "web"),
     ];
     let address = |at: u8| BTreeSet::from([IpAddr::from([10, 0, 0, at])]);
-    let container = |(at, (group, app)): (u8, (Option<&str>, &str))| {
+    let container = |(at, (namespace, app)): (u8, (Option<&str>, &str))| {
         let port = format!("800{at}");
         let own = [("app", app), ("name", "image"), ("port.weft.internal/http", &port)];
         let own = own.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        Pod::container(at.to_string(), group, [("name", app)], &own, address(at))
+        Pod::container(at.to_string(), namespace, [("name", app)], &own, address(at))
     };
     let pods = (1..).zip(containers).map(container).chain([Pod::unselectable("pod".into(), address(6))]);
     let policy = Object { kind: Kind::NetworkPolicy, namespace: namespace.into(), name: "p".into(), spec };
@@ -41,7 +41,7 @@ fn db_from(peer: &Value) -> Value {
 }
 
 #[test]
-fn a_policy_and_its_pod_selectors_stay_in_their_group() {
+fn a_policy_and_its_pod_selectors_stay_in_their_namespace() {
     let spec = db_from(&json!({"podSelector": {"matchLabels": {"app": "web"}}}));
     let (of_default, of_shop) = (objects("", spec.clone()), objects("shop", spec));
     assert_eq!([clients(&of_default, 1, 80), clients(&of_shop, 3, 80)], [[2], [4]]);
@@ -50,7 +50,7 @@ fn a_policy_and_its_pod_selectors_stay_in_their_group() {
 }
 
 #[test]
-fn a_namespace_selector_matches_the_names_of_groups() {
+fn a_namespace_selector_matches_the_names_of_namespaces() {
     let not_shop = json!([{"key": NAMESPACE_LABEL, "operator": "NotIn", "values": ["shop"]}]);
     for (selector, expected) in [
         (json!({}), &[1, 2, 4, 5][..]),
@@ -93,7 +93,7 @@ fn a_selector_without_effect_is_named_with_its_label() {
             json!({"ingress": [{"ports": [{"port": "dns", "protocol": "UDP"}]}]}),
             "shop/p: port dns allows nothing yet: give the server the label port.weft.internal/dns=NUMBER/udp",
         ),
-        ("", json!({}), "p: does not apply in the groups my_blog, shop; pass --namespace for each"),
+        ("", json!({}), "p: does not apply in the namespaces my_blog, shop; pass --namespace for each"),
     ] {
         assert_eq!(objects(namespace, spec).unmatched(), [expected]);
     }

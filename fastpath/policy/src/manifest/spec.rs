@@ -93,11 +93,11 @@ fn check_peer(peer: &Field<'_>) -> Result<(), Invalid> {
         "needs a podSelector, a namespaceSelector or an ipBlock; an empty selector is written {}",
     )?;
     check_selector(&pods)?;
-    // Kubernetes accepts any key here. But no group can ever have another label, so the selector would match none of
+    // Kubernetes accepts any key here. But no namespace can ever have another label, so the selector would match none of
     // them, or all.
     match check_selector(&namespaces)?.into_iter().find(|key| *key != NAMESPACE_LABEL) {
         Some(key) => Err(namespaces.invalid(format!(
-            "a group cannot have the label {key}; select groups by name instead, with the label {NAMESPACE_LABEL}"
+            "a namespace cannot have the label {key}; select namespaces by name instead, with the label {NAMESPACE_LABEL}"
         ))),
         None => Ok(()),
     }

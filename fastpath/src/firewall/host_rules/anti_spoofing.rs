@@ -83,9 +83,10 @@ use std::net::IpAddr;
 
 use weft_nftables::builder::{accept, goto, is, is_protocol, link, network, rule, take, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
+use weft_problem::DropReason;
 
 use crate::MacAddr;
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 use crate::multicast::{IGMP, IGMP_QUERY, MLD_QUERY};
 
 /// EtherTypes.
@@ -215,19 +216,19 @@ fn port() -> Vec<Rule> {
         |ethertype, chain| rule("dispatch by EtherType", [of_type(ethertype), vec![goto(chain)]].concat());
     vec![
         Blame::InputPort
-            .drop(reason::SPOOFED_MAC, own(Header::Link, 6, 6, Expression::NotIn(MACS.to_owned()))),
+            .drop(DropReason::SpoofedMac, own(Header::Link, 6, 6, Expression::NotIn(MACS.to_owned()))),
         carries(ARP, "verify_arp"),
         carries(IPV6, "verify_ip6"),
-        Blame::InputPort.drop(reason::SPOOFED_IPV4, of_type(IPV4)),
-        Blame::InputPort.drop(reason::NOT_IP, Vec::new()),
+        Blame::InputPort.drop(DropReason::SpoofedIpv4, of_type(IPV4)),
+        Blame::InputPort.drop(DropReason::NotIp, Vec::new()),
     ]
 }
 
 fn ipv4() -> Vec<Rule> {
     vec![
-        Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 0, &67_u16.to_be_bytes())),
-        Blame::InputPort.drop(reason::ROGUE_DHCP, transport(UDP, 2, &68_u16.to_be_bytes())),
-        Blame::InputPort.drop(reason::ROGUE_QUERIER, transport(IGMP, 0, &[IGMP_QUERY])),
+        Blame::InputPort.drop(DropReason::RogueDhcp, transport(UDP, 0, &67_u16.to_be_bytes())),
+        Blame::InputPort.drop(DropReason::RogueDhcp, transport(UDP, 2, &68_u16.to_be_bytes())),
+        Blame::InputPort.drop(DropReason::RogueQuerier, transport(IGMP, 0, &[IGMP_QUERY])),
         accept("own address", Vec::new()),
     ]
 }
@@ -238,7 +239,7 @@ fn arp() -> Vec<Rule> {
     vec![
         accept("own address", [form(), own_ipv4((Header::Network, 8), 14)].concat()),
         accept("address probe", [form(), own(Header::Network, 8, 6, within(MACS)), unspecified].concat()),
-        Blame::InputPort.drop(reason::SPOOFED_ARP, Vec::new()),
+        Blame::InputPort.drop(DropReason::SpoofedArp, Vec::new()),
     ]
 }
 
@@ -251,21 +252,21 @@ fn ipv6() -> Vec<Rule> {
         accept("address probe", [transport(ICMPV6, 0, &[kind]), addresses].concat())
     };
     vec![
-        Blame::InputPort.drop(reason::ROGUE_ROUTER, transport(ICMPV6, 0, &[134])),
-        Blame::InputPort.drop(reason::REDIRECT, transport(ICMPV6, 0, &[137])),
-        Blame::InputPort.drop(reason::ROGUE_QUERIER, transport(ICMPV6, 0, &[MLD_QUERY])),
-        Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 0, &547_u16.to_be_bytes())),
-        Blame::InputPort.drop(reason::ROGUE_DHCPV6, transport(UDP, 2, &546_u16.to_be_bytes())),
+        Blame::InputPort.drop(DropReason::RogueRouter, transport(ICMPV6, 0, &[134])),
+        Blame::InputPort.drop(DropReason::IcmpRedirect, transport(ICMPV6, 0, &[137])),
+        Blame::InputPort.drop(DropReason::RogueQuerier, transport(ICMPV6, 0, &[MLD_QUERY])),
+        Blame::InputPort.drop(DropReason::RogueDhcpv6, transport(UDP, 0, &547_u16.to_be_bytes())),
+        Blame::InputPort.drop(DropReason::RogueDhcpv6, transport(UDP, 2, &546_u16.to_be_bytes())),
         probe(SOLICITATION),
         probe(REPORT_V1),
         probe(REPORT_V2),
         Blame::InputPort.drop(
-            reason::SPOOFED_IPV6,
+            DropReason::SpoofedIpv6,
             own(Header::Network, 8, 16, Expression::NotIn(ADDRESSES6.to_owned())),
         ),
         rule("neighbour solicitation", [transport(ICMPV6, 0, &[SOLICITATION]), verify()].concat()),
         rule("neighbour advertisement", [advertisement(), its_own, verify()].concat()),
-        Blame::InputPort.drop(reason::SPOOFED_NDP, advertisement()),
+        Blame::InputPort.drop(DropReason::SpoofedNdp, advertisement()),
         accept("own address", Vec::new()),
     ]
 }
@@ -276,7 +277,7 @@ fn neighbour() -> Vec<Rule> {
     vec![
         accept("no link-layer address option", long(WITHOUT_OPTION)),
         accept("own MAC address", [long(WITH_MAC), own(Header::Transport, 26, 6, within(MACS))].concat()),
-        Blame::InputPort.drop(reason::SPOOFED_NDP, Vec::new()),
+        Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
     ]
 }
 

@@ -17,8 +17,9 @@ use std::net::Ipv4Addr;
 
 use weft_nftables::builder::network;
 use weft_nftables::{Expression, Limit, Meta, Rule};
+use weft_problem::DropReason;
 
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 use crate::names::BridgeName;
 
 /// The name of the nftables set that holds the DNS rate limiter of each port.
@@ -37,8 +38,8 @@ pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32)
         vec![network(DESTINATION, 4), to_server, Expression::Meta(Meta::InterfaceIn), condition]
     };
     [
-        Blame::InputPort.drop("DNS query from another host", from_port(Expression::Is(bridge.uplinks()))),
+        Blame::InputPort.drop(DropReason::RemoteDnsQuery, from_port(Expression::Is(bridge.uplinks()))),
         Blame::InputPort
-            .drop(reason::DNS_QUERIES, from_port(Expression::OverRate(CLIENTS.to_owned(), limit))),
+            .drop(DropReason::DnsLimit, from_port(Expression::OverRate(CLIENTS.to_owned(), limit))),
     ]
 }

@@ -29,10 +29,11 @@
 
 use weft_nftables::builder::{goto, is, link, rule, within};
 use weft_nftables::{Chain, Element, Expression, Header, Key, Limit, Meta, Rule, Set};
+use weft_problem::DropReason;
 
 use super::PortLimits;
 use super::anti_spoofing::ARP;
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 
 const CHAIN: &str = "flood";
 const CONTROL_CHAIN: &str = "flood_control";
@@ -111,7 +112,7 @@ pub(super) fn chains(limits: PortLimits, mtu: u32) -> [(String, Chain); 5] {
     let chains = [
         (CHAIN, classify),
         (CONTROL_CHAIN, vec![rule("beyond the budget of its group", control)]),
-        (ARP_CHAIN, vec![Blame::InputPort.drop(reason::ARP_REQUESTS, arp)]),
+        (ARP_CHAIN, vec![Blame::InputPort.drop(DropReason::ArpLimit, arp)]),
         (DATA_CHAIN, data(limits, 1, [BROADCAST_RATES, MULTICAST_RATES])),
         (GSO_CHAIN, data(limits, SEGMENTS, [GSO_BROADCAST_RATES, GSO_MULTICAST_RATES])),
     ];
@@ -142,8 +143,8 @@ fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -
     ];
     vec![
         rule("detect a storm", storm.concat()),
-        Blame::InputPort.drop(reason::BROADCASTS, vec![port(), within(STORMS)]),
-        Blame::InputPort.drop(reason::MULTICAST, multicast.concat()),
+        Blame::InputPort.drop(DropReason::BroadcastLimit, vec![port(), within(STORMS)]),
+        Blame::InputPort.drop(DropReason::MulticastLimit, multicast.concat()),
     ]
 }
 

@@ -27,13 +27,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, drop, goto, is, is_protocol, link, network, rule, take, within,
+    Hook, IpVersion, accept, goto, is, is_protocol, link, network, rule, take, within,
 };
 use weft_nftables::{Chain, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table};
 use weft_nftables::{TableChange, TableId};
+use weft_problem::DropReason;
 
 use super::anti_spoofing::{self, ADVERTISEMENT, ICMPV6, SpoofCheck};
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::policy::secondary::GatewayBridge;
 
@@ -125,11 +126,11 @@ fn unknown() -> Vec<Rule> {
         [is_version(0x60), is_protocol(ICMPV6), vec![take(Header::Transport, 0, 1), is(&[ADVERTISEMENT])]];
     let advertised = take(Header::Transport, NDP_TARGET, 16);
     vec![
-        Blame::InputPort.drop(reason::SPOOFED_MAC, vec![link(6, 6), within(TAKEN)]),
-        is_taken(reason::SPOOFED_IPV4, is_version(0x40), IpVersion::V4.source(), IpVersion::V4),
-        is_taken(reason::SPOOFED_ARP, is_arp(), network(ARP_SENDER, 4), IpVersion::V4),
-        is_taken(reason::SPOOFED_IPV6, is_version(0x60), IpVersion::V6.source(), IpVersion::V6),
-        is_taken(reason::SPOOFED_NDP, advertisement.concat(), advertised, IpVersion::V6),
-        drop("waits for its permit", [is_arp(), vec![network(ARP_TARGET, 4), within(GATEWAY)]].concat()),
+        Blame::InputPort.drop(DropReason::SpoofedMac, vec![link(6, 6), within(TAKEN)]),
+        is_taken(DropReason::SpoofedIpv4, is_version(0x40), IpVersion::V4.source(), IpVersion::V4),
+        is_taken(DropReason::SpoofedArp, is_arp(), network(ARP_SENDER, 4), IpVersion::V4),
+        is_taken(DropReason::SpoofedIpv6, is_version(0x60), IpVersion::V6.source(), IpVersion::V6),
+        is_taken(DropReason::SpoofedNdp, advertisement.concat(), advertised, IpVersion::V6),
+        drop(DropReason::AwaitingPermit, [is_arp(), vec![network(ARP_TARGET, 4), within(GATEWAY)]].concat()),
     ]
 }

@@ -36,10 +36,11 @@
 
 use weft_nftables::builder::{Hook, accept, link, rule};
 use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
+use weft_problem::DropReason;
 
 use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns, flood};
 use crate::MacAddr;
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
 
 /// The hook priority of the chains: `NF_BR_PRI_NAT_DST_BRIDGED`, the earliest standard priority of the bridge family.
@@ -94,8 +95,8 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
         anti_spoofing::shortcut(),
         accept("uplink", uplink),
         accept("not a Weft interface", group),
-        Blame::InputPort.drop(reason::FROM_VXLAN_MAC, device(6)),
-        Blame::InputPort.drop("to the MAC address of a VXLAN device", device(0)),
+        Blame::InputPort.drop(DropReason::FromVxlanMac, device(6)),
+        Blame::InputPort.drop(DropReason::ToVxlanMac, device(0)),
         flood::dispatch(),
     ]
 }
@@ -116,7 +117,7 @@ fn senders(limits: PortLimits) -> [Rule; 4] {
             [sender(), vec![Expression::In(delivery::UNCHECKED_MACS.to_owned())]].concat(),
         ),
         accept("known MAC address", [sender(), vec![Expression::In(SENDERS.to_owned())]].concat()),
-        Blame::InputPort.drop(reason::MACS, above),
+        Blame::InputPort.drop(DropReason::MacLimit, above),
         rule("new MAC address", [sender(), vec![Expression::UpdateSet(SENDERS.to_owned())]].concat()),
     ]
 }

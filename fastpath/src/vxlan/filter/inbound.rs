@@ -30,15 +30,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_nftables::builder::{IpVersion, accept, inside, is, is_dnat};
 use weft_nftables::{Chain, CtKey, Expression, Meta, Rule, state};
+use weft_problem::DropReason;
 
-use crate::drops::{Blame, reason};
+use crate::drops::Blame;
 use crate::names::{BRIDGE_BITS, BridgeName, has_mark, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
-
-/// The drop reason for packets that pretend to come from the overlay.
-const SPOOFED: &str = "inbound with a container's address";
 
 /// What may enter the bridge from the host's other interfaces. The default admits nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -86,17 +84,17 @@ impl Inbound {
         if self.has_subnet_clients {
             rules.push(accept("to the announcer of a subnet", has_mark(route_marks_of(&self.bridge))));
         }
-        rules.extend(self.ranges.iter().map(|range| Blame::Destination.drop(SPOOFED, from(*range))));
+        rules.extend(
+            self.ranges.iter().map(|range| Blame::Destination.drop(DropReason::InboundSpoofed, from(*range))),
+        );
         if self.is_gateway {
-            rules.extend(
-                self.ranges
-                    .iter()
-                    .map(|range| Blame::Destination.drop(SPOOFED, is_connection_within(*range))),
-            );
+            rules.extend(self.ranges.iter().map(|range| {
+                Blame::Destination.drop(DropReason::InboundSpoofed, is_connection_within(*range))
+            }));
             rules.extend(self.requested());
         }
         rules.extend(self.routed.iter().map(|subnet| accept("from a routed subnet", from(*subnet))));
-        rules.push(Blame::Destination.drop(reason::NOT_ROUTED, Vec::new()));
+        rules.push(Blame::Destination.drop(DropReason::InboundNotRouted, Vec::new()));
         Chain { base: None, rules }
     }
 

@@ -80,13 +80,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, drop, goto, is, is_protocol, network, octets, rule, take,
-    within,
+    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, network, octets, rule, take, within,
 };
 use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_problem::DropReason;
 
 use super::{Filter, inbound};
-use crate::drops::{Blame, reason, with_counters};
+use crate::drops::{Blame, drop, with_counters};
 use crate::names::GROUP;
 use crate::vxlan::SOURCE_PORTS;
 
@@ -112,9 +112,6 @@ const EXTENSION_HEADERS: [u8; 3] = [0, 43, 60];
 
 /// The TTL of forwarded packets that resemble VXLAN. It is one below a power of two, so a mask finds the higher ones.
 const LOW_TTL: u8 = 31;
-
-/// The drop reason for VXLAN from unknown sources.
-const STRANGER: &str = "not from a peer";
 
 /// The mask and value that match the ports in [`SOURCE_PORTS`].
 const SOURCE_MASK: u16 = 0xfe00;
@@ -166,7 +163,7 @@ fn prerouting() -> Chain {
     // The offsets of the destination and source addresses in the IPv4 header.
     let rules = [16, 12].map(|offset| {
         let conditions = [vec![network(offset, 1), is(&[127])], IpVersion::V4.only(), from_ours()];
-        Blame::Source.drop("loopback address from a container", conditions.concat())
+        Blame::Source.drop(DropReason::LoopbackAddress, conditions.concat())
     });
     Hook::Prerouting.filter(PRIORITY, rules.into())
 }
@@ -174,8 +171,10 @@ fn prerouting() -> Chain {
 fn input(filter: &Filter) -> Chain {
     let from_container = rule("from a container", [from_ours(), vec![goto(CONTAINER)]].concat());
     let Some(number) = filter.vxlan_port else { return Hook::Input.filter(PRIORITY, vec![from_container]) };
-    let stranger =
-        drop(STRANGER, [vec![destination_port(), is(&number.to_be_bytes())], is_protocol(UDP)].concat());
+    let stranger = drop(
+        DropReason::NotFromPeer,
+        [vec![destination_port(), is(&number.to_be_bytes())], is_protocol(UDP)].concat(),
+    );
     Hook::Input.filter(PRIORITY, [from_peers(filter), vec![from_container, stranger]].concat())
 }
 
@@ -205,8 +204,8 @@ fn from_peers(filter: &Filter) -> Vec<Rule> {
 
 fn container() -> Chain {
     let rules = vec![
-        Blame::Source.drop(reason::MESH_PORT, port(TCP, within(MESH_TCP))),
-        Blame::Source.drop(reason::MESH_PORT, port(UDP, within(MESH_UDP))),
+        Blame::Source.drop(DropReason::MeshPort, port(TCP, within(MESH_TCP))),
+        Blame::Source.drop(DropReason::MeshPort, port(UDP, within(MESH_UDP))),
     ];
     Chain { base: None, rules }
 }
@@ -223,13 +222,10 @@ fn forward(filter: &Filter) -> Chain {
         let vxlan = [port(UDP, is(&number.to_be_bytes())), source_port()].concat();
         for (version, sources) in SOURCES {
             let stranger = vec![version.source(), Expression::NotIn(sources.to_owned())];
-            rules.push(drop(
-                "forwarded VXLAN from a non-peer",
-                [vxlan.clone(), version.only(), stranger].concat(),
-            ));
+            rules.push(drop(DropReason::ForwardedVxlan, [vxlan.clone(), version.only(), stranger].concat()));
         }
     }
-    let why = reason::REMOTE_MESH_PORT;
+    let why = DropReason::RemoteMeshPort;
     rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
     rules.push(Blame::Source.drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
     if filter.vxlan_port.is_some() {

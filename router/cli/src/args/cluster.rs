@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args as Group, Subcommand};
-use weft_api::DEFAULT_POLICY_SET;
 use weft_gossip::TokenId;
 
 use crate::value::vip::{FullName, NamedPort, VipAddress, VipPort};
@@ -64,7 +63,7 @@ pub(crate) enum EntriesCommand {
 pub(crate) struct Renew {
     #[command(flatten)]
     pub signing: Signing,
-    /// Discard this entry (policy/web) or all of one kind (policy)
+    /// Discard this entry (policy/shop/web) or all of one kind (policy)
     #[arg(long, value_name = "ENTRY")]
     pub without: Vec<String>,
     /// Renew even if a peer is unreachable; its changes may be lost
@@ -79,13 +78,10 @@ pub(crate) enum PolicyCommand {
         /// Kubernetes NetworkPolicy objects in YAML or JSON; '-' for stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Group for the policies that name no namespace [default: the containers without a group]
-        #[arg(short, long, value_name = "GROUP")]
+        /// Namespace for the policies that name none [default: default]
+        #[arg(short, long, value_name = "NAMESPACE")]
         namespace: Option<ContainerName>,
-        /// Keep the file as a policy set of its own, and replace that set as a whole
-        #[arg(long, value_name = "NAME")]
-        name: Option<ContainerName>,
-        /// Delete the policies of the default set that are not in the file
+        /// Delete all other policies in the namespaces of the file
         #[arg(long)]
         prune: bool,
         #[command(flatten)]
@@ -94,20 +90,22 @@ pub(crate) enum PolicyCommand {
         #[arg(short, long, hide = true)]
         filename: bool,
     },
-    /// Remove a policy set, or single policies, cluster-wide
+    /// Remove policies, cluster-wide
     Remove {
-        /// Name of the policy set
-        #[arg(value_name = "NAME", default_value = DEFAULT_POLICY_SET)]
-        name: ContainerName,
-        /// The same as NAME, spelled as in 'policy apply'
-        #[arg(long = "name", value_name = "NAME", conflicts_with = "name")]
-        set: Option<ContainerName>,
-        /// Remove only this policy from the set, such as web, or shop/web in a namespace; repeatable
-        #[arg(long = "policy", value_name = "POLICY")]
-        policies: Vec<String>,
+        /// Policies as 'weft policy show' lists them, such as web or shop/web
+        #[arg(value_name = "[NAMESPACE/]NAME", required_unless_present = "all")]
+        names: Vec<String>,
+        /// Remove every policy of the cluster, or of --namespace
+        #[arg(long, conflicts_with = "names")]
+        all: bool,
+        /// Namespace of the policies
+        #[arg(short, long, value_name = "NAMESPACE")]
+        namespace: Option<ContainerName>,
         #[command(flatten)]
         signing: Signing,
     },
+    /// Print the applied policies as YAML that 'apply' takes back
+    Export,
     /// List all policies and the containers they select
     Show,
     /// Check whether a connection is allowed, or which policy denies it
@@ -132,7 +130,7 @@ pub(crate) struct Publish {
     /// list published services
     #[arg(value_name = "ADDRESS:PORT[/udp]")]
     pub at: Option<VipPort>,
-    /// Backend container name and port, such as web:8443, or web.shop:8443 in a group
+    /// Backend container name and port, such as web:8443, or web.shop:8443 in a namespace
     #[arg(value_name = "NAME:PORT")]
     pub to: Option<NamedPort>,
     /// Use only the backends on the VIP's owner, which see the client's address
@@ -147,7 +145,7 @@ pub(crate) struct Publish {
 
 #[derive(Debug, Group)]
 pub(crate) struct Egress {
-    /// Container name, such as web, or web.shop in a group. Omit to list egress IPs
+    /// Container name, such as web, or web.shop in a namespace. Omit to list egress IPs
     #[arg(value_name = "NAME")]
     pub name: Option<FullName>,
     /// Egress IP: an unused address in the hosts' LAN

@@ -127,9 +127,6 @@ pub(crate) struct Launch {
     /// Disable peer discovery: dial only the given peers
     #[arg(long, env = "WEFT_NO_DISCOVERY", value_parser = switch)]
     pub no_discovery: bool,
-    /// Also dial the targets saved by the previous run
-    #[arg(long, env = "WEFT_RESUME", value_parser = switch)]
-    pub resume: bool,
     /// Leave the choice of the cluster and the admission of pods to weft-kube; set by `weft-kube launch`
     #[arg(long, env = "WEFT_MANAGED", value_parser = switch, hide = true)]
     pub managed: bool,

@@ -94,13 +94,13 @@ struct Checks<'a> {
 
 impl Checks<'_> {
     fn host(&self, mut of_host: Pinger) -> io::Result<Finding> {
-        let Some(host) = self.status.exposed.iter().find_map(|text| ipv4(text)) else {
+        let Some(host) = self.status.exposed.iter().find_map(|net| ipv4(net.addr())) else {
             return Ok(Finding::skipped(HOST, NOT_EXPOSED));
         };
         if Pinger::new()?.first_to_reply(&[host])?.is_some() {
             return Ok(Finding::passed(HOST, format!("a container can ping {host}")));
         }
-        let own: Vec<Ipv4Addr> = self.addresses.iter().filter_map(|own| ipv4(&own.to_string())).collect();
+        let own: Vec<Ipv4Addr> = self.addresses.iter().copied().filter_map(ipv4).collect();
         Ok(match of_host.first_to_reply(&own)? {
             // A host firewall may well be meant to keep containers out.
             Some(_) => {
@@ -168,7 +168,7 @@ impl Checks<'_> {
         let mut found: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
         for endpoint in endpoints {
             if self.status.peers.iter().any(|peer| peer.name == endpoint.peer && peer.reachable)
-                && let Some(address) = endpoint.addresses.iter().find_map(|text| ipv4(text))
+                && let Some(address) = endpoint.addresses.iter().copied().find_map(ipv4)
             {
                 found.entry((endpoint.nickname, endpoint.peer)).or_default().push(address);
             }
@@ -223,7 +223,7 @@ impl Checks<'_> {
     }
 
     fn name(&self) -> Option<Finding> {
-        let server = ipv4(self.status.dns.as_ref()?)?;
+        let server = self.status.dns?;
         Some(match probe::look_up(server, self.name, self.addresses) {
             Ok(()) => {
                 Finding::passed(NAMES, format!("a container can resolve its name at DNS server {server}"))
@@ -249,7 +249,9 @@ fn denied(check: &str) -> Finding {
     Finding::skipped(check, "a network policy denies this traffic for a new container")
 }
 
-/// Parses an IPv4 address, with or without a prefix length.
-fn ipv4(text: &str) -> Option<Ipv4Addr> {
-    text.split('/').next()?.parse().ok()
+fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    }
 }

@@ -1,5 +1,7 @@
 // Number formatting that matches `weft status`, and DOM helpers.
 
+export const { compare } = new Intl.Collator("en", { numeric: true });
+
 export const count = (number, what) => `${number} ${what}${number === 1 ? "" : "s"}`;
 
 export function bytes(number) {

@@ -1,7 +1,7 @@
 // Polls the status every second and renders it: problems and host details on the left, the topology on the right.
 
 import { draw, fit, show } from "./topology.js";
-import { about, aboutMe, find, me, status, summary, take, verdict } from "./status.js";
+import { about, aboutMe, find, me, problemsOfPeers, status, summary, take, verdict } from "./status.js";
 import { fill, make, sentence, shellWords } from "./format.js";
 
 const INTERVAL = 1000;
@@ -23,15 +23,13 @@ function headline(kind, title, text) {
   fill(element("summary"), ...sentence(text));
 }
 
-// The router lists causes first, so its order is kept.
+// Errors come first. Among them the router's order is kept, because it lists causes first.
 function problems(all) {
+  all.sort((one, other) => (other.severity === "error") - (one.severity === "error"));
   fill(element("problems"), ...all.map(({ code, severity, message, remedy }) => {
-    const command = ({ host, argv }) => {
-      const where = host === me().nickname ? [] : [make("small", "", `on ${host}`)];
-      return make("div", "", ...where, make("code", "command", shellWords(argv)));
-    };
+    const command = ({ argv }) => make("code", "command", shellWords(argv));
     const advice = make("p", "", ...sentence(`→ ${remedy.text}${remedy.commands.length ? ":" : ""}`));
-    return make("li", severity, make("b", "", ...sentence(message)), advice, ...remedy.commands.map(command), make("small", "", code));
+    return make("li", severity, make("b", "", ...sentence(message)), advice, make("div", "commands", ...remedy.commands.map(command)), make("small", "", code));
   }));
 }
 
@@ -48,6 +46,7 @@ function details() {
 }
 
 async function poll() {
+  const start = performance.now();
   const response = await fetch("status").catch(() => null);
   const answer = await (response?.ok ? response.json() : response?.text())?.catch(() => null);
   document.body.classList.toggle("stale", !response?.ok || !answer);
@@ -60,11 +59,12 @@ async function poll() {
   } else {
     take(answer);
     headline(...verdict(), summary());
-    problems(status.problems);
+    problems([...status.problems, ...problemsOfPeers()]);
     show(chosen());
     details();
   }
-  setTimeout(poll, INTERVAL);
+  // The status of a large cluster takes longer, and must not keep the router busy.
+  setTimeout(poll, Math.max(INTERVAL, Math.min(10 * INTERVAL, 10 * (performance.now() - start))));
 }
 
 function choose(click, point) {
@@ -79,6 +79,7 @@ mesh.addEventListener("click", (event) => choose(named(event) === clicked ? null
 mesh.addEventListener("pointerover", (event) => choose(clicked, named(event)));
 mesh.addEventListener("pointerleave", () => choose(clicked, null));
 addEventListener("keydown", (event) => event.key === "Escape" && choose(null, null));
+element("search").addEventListener("input", () => status && show(chosen()));
 addEventListener("resize", fit);
 new ResizeObserver(() => status && draw(chosen())).observe(mesh);
 poll();

@@ -68,7 +68,8 @@ struct Page {
 #[derive(Serialize)]
 struct Snapshot {
     status: Status,
-    /// The containers on each peer. A container is described by its first name (if any), followed by its addresses.
+    /// The containers on each peer. A container is described by its first name (if any), its addresses,
+    /// and in parentheses why it is out of rotation.
     containers: BTreeMap<String, Vec<String>>,
     /// Fastpath traffic counters, summed over all peers.
     fastpath: Option<VxlanTraffic>,
@@ -142,10 +143,16 @@ fn snapshot(client: &Client) -> Result<Snapshot, CliError> {
 /// learned MAC address and no IP address.
 fn containers(endpoints: Vec<Endpoint>) -> BTreeMap<String, Vec<String>> {
     let mut containers: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for Endpoint { mac, addresses, peer, names, .. } in endpoints {
+    for Endpoint { mac, addresses, peer, names, out_of_rotation, .. } in endpoints {
         let host = peer.parse().map(|name: PeerName| MacAddr::from_peer(name.as_u64()).to_string());
         if !addresses.is_empty() && host.is_ok_and(|host| host != mac) {
-            let words: Vec<String> = names.into_iter().take(1).chain(addresses).collect();
+            let reason = out_of_rotation.map(|reason| format!("({reason})"));
+            let words: Vec<String> = names
+                .into_iter()
+                .take(1)
+                .chain(addresses.iter().map(ToString::to_string))
+                .chain(reason)
+                .collect();
             containers.entry(peer).or_default().push(words.join(" "));
         }
     }

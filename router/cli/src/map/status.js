@@ -1,6 +1,6 @@
 // The router's latest status, and the values derived from it for each peer.
 
-import { count, duration, list, make, perSecond, roundTrip } from "./format.js";
+import { compare, count, duration, list, make, perSecond, roundTrip } from "./format.js";
 
 // Rates below these, in bytes per second per peer, are only router overhead. Fastpath probes are large packets.
 export const IDLE = 2000;
@@ -24,13 +24,18 @@ export const nickname = (name) => (name === me().name ? me() : find(name))?.nick
 export const rate = (name) => (rates.get(name) ?? [0, 0])[0] + (rates.get(name) ?? [0, 0])[1];
 export const isBusy = (name) => rate(name) > (name === me().name ? IDLE_FASTPATH * peers.length : IDLE);
 export const containers = (name) => addresses[name] ?? [];
+export const isOutOfRotation = (container) => container.endsWith(")");
+export const sortedContainers = (name) => containers(name).toSorted((one, other) => isOutOfRotation(other) - isOutOfRotation(one) || compare(one, other));
+export const codes = (host) => (host === me() ? status.problems : host.problems).map((problem) => problem.code);
+export const matches = (host, text) => [host.nickname, ...codes(host), ...containers(host.name)].some((words) => words.toLowerCase().includes(text));
 
 // The VIPs that a host owns, each with a description of its use.
 export function vips(name) {
   const isThere = (line) => line.host === nickname(name);
+  const idle = (number) => (number ? `, ${count(number, "backend")} out of rotation` : "");
   const port = ({ address, port, protocol }) => `${address.includes(":") ? `[${address}]` : address}:${port}${protocol === "tcp" ? "" : `/${protocol}`}`;
   return [
-    ...status.published.filter(isThere).map((line) => [line.address, `${port(line)} → ${line.to}`]),
+    ...status.published.filter(isThere).map((line) => [line.address, `${port(line)} → ${line.to}${idle(line.out_of_rotation.length)}`]),
     ...status.egress.filter(isThere).map((line) => [line.address, `${line.name} as ${line.address}`]),
   ];
 }
@@ -44,12 +49,11 @@ export function take(answer) {
   peers = [
     ...status.peers,
     ...targets.map(({ address, error }) => ({
-      name: address, nickname: address, site: me().site, isTarget: true, reason: error, path: [], relayed: [],
+      name: address, nickname: address, site: me().site, isTarget: true, reason: error, path: [], relayed: [], links: [], problems: [],
     })),
   ];
   known = new Map(peers.map((peer) => [peer.name, peer]));
-  const compare = new Intl.Collator("en", { numeric: true }).compare;
-  addresses = Object.fromEntries(Object.entries(answer.containers).map(([name, all]) => [name, all.sort(compare)]));
+  addresses = answer.containers;
   measure();
 }
 
@@ -73,8 +77,25 @@ export function traffic(name) {
 
 // The severity of a peer's worst problem.
 export function severity(peer) {
-  const found = status.problems.filter((problem) => problem.peers?.includes(peer.name)).map((problem) => problem.severity);
+  const found = status.problems.filter((problem) => problem.peers?.includes(peer.name)).concat(peer.problems).map((problem) => problem.severity);
   return peer.isTarget || found.includes("error") ? "error" : found.includes("warning") ? "warning" : "";
+}
+
+// The codes that peers report, each with its hosts.
+export function problemsOfPeers() {
+  const found = new Map();
+  for (const peer of status.peers) {
+    for (const problem of peer.problems) {
+      const key = `${problem.severity} ${problem.code}`;
+      if (!found.has(key)) found.set(key, { ...problem, hosts: [] });
+      found.get(key).hosts.push(peer.nickname);
+    }
+  }
+  return [...found.values()].map(({ code, severity, hosts }) => {
+    const more = hosts.length > 3 ? ` and ${hosts.length - 3} more` : "";
+    const message = `${code} on ${hosts.sort(compare).slice(0, 3).join(", ")}${more}`;
+    return { code: "", severity, message, remedy: { text: "run `weft status` there", commands: [] } };
+  });
 }
 
 // Describes the path to a peer.
@@ -86,6 +107,13 @@ export function pathText(peer) {
 
 // The severity and the headline, worded as in `weft status`.
 export function verdict() {
+  const [kind, text] = ownVerdict();
+  const failing = status.peers.filter((peer) => peer.problems.some((problem) => problem.severity === "error")).length;
+  if (!failing) return [kind, text];
+  return ["error", `${text}, ${kind === "error" ? "and" : "but"} ${count(failing, "peer")} ${failing === 1 ? "has" : "have"} problems`];
+}
+
+function ownVerdict() {
   const errors = status.problems.filter((problem) => problem.severity === "error").length;
   const warnings = status.problems.length - errors;
   const found = [errors && count(errors, "problem"), warnings && count(warnings, "warning")].filter(Boolean).join(" and ");
@@ -106,6 +134,7 @@ export function summary() {
 export function about(peer) {
   const isGone = !peer.reachable && peer.last_contact_ms != null;
   return [
+    ["Problems", peer.problems.length && list(codes(peer))],
     ["Datapath", pathText(peer)],
     ["Reason", peer.reason],
     ["RTT", peer.rtt_us && roundTrip(peer.rtt_us)],
@@ -114,7 +143,7 @@ export function about(peer) {
     ["Traffic", traffic(peer.name)],
     ["Last contact", isGone && `${duration(peer.last_contact_ms / 1000)} ago`],
     ["No direct path to", peer.relayed.length && list(peer.relayed.map(nickname))],
-    ["Containers", peer.isTarget ? null : list(containers(peer.name))],
+    ["Containers", peer.isTarget ? null : list(sortedContainers(peer.name))],
     vipRow(peer.name),
   ];
 }

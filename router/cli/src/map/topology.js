@@ -2,16 +2,24 @@
 //
 // A host's position depends only on its name, its site and whether it is a gateway, so nothing moves when its state
 // changes. Lines start at the local host, because its router knows only its own paths. For other hosts it knows only
-// which pairs have no direct path.
+// which pairs are connected, and which have no direct path.
 
-import { IDLE, containers, find, isBusy, isOwnSite, me, peers, rate, severity, vips, pathText } from "./status.js";
-import { bytes, count, fill, make, roundTrip } from "./format.js";
+import { IDLE, codes, containers, find, isBusy, isOutOfRotation, isOwnSite, matches, me, peers, rate, severity, sortedContainers, vips, pathText } from "./status.js";
+import { bytes, compare, count, fill, make, roundTrip } from "./format.js";
 
 // A site with more hosts than this shows only their names and container counts.
 const COMPACT_ABOVE = 14;
+// With more peers than this, hosts are tiles, and only the path to the selected one is drawn.
+const TILES_ABOVE = 40;
+// With at most this many peers in a single site, the hosts form a ring of large cards, with all their connections.
+const RING_UP_TO = 3;
+
+const isTiled = () => peers.length > TILES_ABOVE;
+const isRing = () => peers.length <= RING_UP_TO && peers.every(isOwnSite);
 
 const mesh = document.getElementById("mesh");
 const lines = document.getElementById("lines");
+const search = document.getElementById("search");
 
 let arranged = ""; // the key of the current layout
 let labels = new Map(); // display names, by peer name
@@ -32,7 +40,6 @@ function label(peer, _, all) {
 }
 
 function arrange() {
-  const compare = new Intl.Collator("en", { numeric: true }).compare;
   const all = peers.toSorted((one, other) => compare(one.nickname, other.nickname) || compare(one.name, other.name));
   const layout = JSON.stringify([me(), ...all].map((peer) => [peer.site, peer.name, peer.nickname, peer.gateway]));
   if (layout === arranged) return;
@@ -40,12 +47,19 @@ function arrange() {
   const names = [me(), ...all];
   labels = new Map(names.map((peer, index) => [peer.name, label(peer, index, names)]));
   const others = [...new Set(all.filter((peer) => !isOwnSite(peer)).map((peer) => peer.site))].sort(compare);
+  mesh.style.setProperty("--name", `${Math.max(...[...labels.values()].map((name) => name.length))}ch`);
   mesh.replaceChildren(lines, ...[me().site, ...others].map((site) => panel(site, all.filter((peer) => peer.site === site))));
   fit();
 }
 
 function panel(site, members) {
   const isOwn = site === me().site;
+  const hosts = isOwn ? [me(), ...members] : members;
+  const title = make("h2", "", site, make("small", "", count(hosts.filter((host) => !host.isTarget).length, "host")));
+  const section = (names, ...parts) => Object.assign(make("section", `site ${names}`, ...parts), { ariaLabel: `Site ${site}` });
+  if (isTiled() || isRing()) {
+    return section(isTiled() ? "tiles" : "ring", title, make("div", "grid", ...hosts.map((host) => peerButton(host, "grid"))));
+  }
   // A gateway does not route through the other gateways of its own site, so they are drawn as ordinary hosts.
   const isIngress = (peer) => peer.gateway && !(isOwn && me().gateway);
   const ingress = members.filter(isIngress).map((peer) => peerButton(peer, "middle"));
@@ -57,13 +71,9 @@ function panel(site, members) {
     make("div", "here", ...(isOwn ? [peerButton(me(), "here")] : [])),
     column("right", others.slice(half)),
   ];
-  const hosts = members.filter((peer) => !peer.isTarget).length + (isOwn ? 1 : 0);
-  const title = make("h2", "", site, make("small", "", count(hosts, "host")));
   const gateways = ingress.length ? [make("div", "gateways", ...ingress)] : [];
   const parts = isOwn ? [title, ...columns, ...gateways] : [...gateways, title, ...columns];
-  const section = make("section", `site${isOwn ? " own" : ""}${others.length > COMPACT_ABOVE ? " compact" : ""}`, ...parts);
-  section.setAttribute("aria-label", `Site ${site}`);
-  return section;
+  return section(`${isOwn ? "own" : ""} ${others.length > COMPACT_ABOVE ? "compact" : ""}`, ...parts);
 }
 
 function peerButton(peer, side) {
@@ -77,7 +87,7 @@ function peerButton(peer, side) {
 
 // Lays out sites side by side if there is room, and stacks the sidebar on top if the map needs the full width.
 export function fit() {
-  const sites = Math.max(1, mesh.querySelectorAll(".site:not(.own)").length);
+  const sites = Math.max(1, mesh.querySelectorAll(".site:not(.own, .tiles)").length);
   document.body.classList.toggle("stacked", innerWidth < 320 + Math.max(560, 310 * Math.min(sites, 4)));
   mesh.style.setProperty("--sites", Math.min(sites, Math.max(1, Math.floor(mesh.clientWidth / 300))));
 }
@@ -93,21 +103,25 @@ function refresh(button) {
   const all = containers(button.dataset.name);
   const [held, ...more] = new Set(vips(button.dataset.name).map(([address]) => address));
   if (held) parts.push(more.length ? `VIP ${held} +${more.length}` : `VIP ${held}`);
-  button.className = `peer ${peer ? severity(peer) : ""}`;
+  if (peer) parts.unshift(...codes(peer));
+  button.className = `peer ${peer ? severity(peer) : "local"}`;
+  const wanted = search.value.trim().toLowerCase();
+  button.classList.toggle("dimmed", wanted !== "" && !matches(peer ?? me(), wanted));
   mark.className = `mark ${peer ? peer.datapath ?? "none" : "self"}`;
   fill(name, labels.get(button.dataset.name));
   // Where room is short, the text wraps, but not inside a figure such as "0.4 ms".
   fill(words, parts.join("\u00a0· ").replace(/(?<=\d) (?=ms|.?B\/s)|(?<=VIP) /g, "\u00a0"));
-  fill(boxes, ...some(all, button.closest(".compact"), peer ? 3 : 12));
+  fill(boxes, ...some(button.dataset.name, button.closest(".compact, .tiles"), isRing() ? 24 : peer && peers.length > 8 ? 3 : 12));
   button.setAttribute("aria-label", `${button.title}: ${parts.join(", ")}, ${count(all.length, "container")}`);
 }
 
 // The container count in a compact site; otherwise the first few containers, by name or address.
-function some(all, isCompact, most) {
+function some(name, isCompact, most) {
+  const all = isCompact ? containers(name) : sortedContainers(name);
   if (isCompact) return all.length ? [make("span", "box", String(all.length))] : [];
   const first = all.slice(0, all.length > most ? most - 1 : most);
   const rest = all.length - first.length;
-  const shown = first.map((container) => make("span", "box", container.split(" ")[0]));
+  const shown = first.map((container) => make("span", isOutOfRotation(container) ? "box idle" : "box", isRing() ? container : container.split(" ")[0]));
   return rest ? [...shown, make("span", "", `+${rest}`)] : shown;
 }
 
@@ -116,7 +130,7 @@ export function draw(chosen) {
   const buttons = new Map([...mesh.querySelectorAll(".peer")].map((button) => [button.dataset.name, button]));
   const old = new Map([...lines.children].map((path) => [path.id, path]));
   const order = (segment) => (segment.names.has(chosen) ? 3 : ["apart", "none"].indexOf(segment.kind) + 1); // the last is on top
-  const visible = segments().filter(({ from, to }) => buttons.has(from) && buttons.has(to));
+  const visible = segments().filter(({ from, to, names }) => buttons.has(from) && buttons.has(to) && (!isTiled() || names.has(chosen)));
   mesh.classList.toggle("chosen", chosen !== me().name);
   lines.replaceChildren(...visible.sort((one, other) => order(one) - order(other)).map(({ id, from, to, kind, names }) => {
     const path = old.get(id) ?? document.createElementNS(lines.namespaceURI, "path");
@@ -125,7 +139,7 @@ export function draw(chosen) {
     path.setAttribute("class", names.has(chosen) ? `${kind} on` : kind);
     const isSecond = kind === "sleeve" && from === me().name && find(to).datapath !== "sleeve"; // to a relay, beside its own line
     path.setAttribute("d", curve(buttons.get(from), buttons.get(to), isSecond ? 6 : 0));
-    path.style.strokeWidth = `${1.6 + (kind === "apart" || busy < 1 ? 0 : Math.log10(busy))}px`;
+    path.style.strokeWidth = `${1.6 + (["apart", "session"].includes(kind) || busy < 1 ? 0 : Math.log10(busy))}px`;
     return path;
   }));
 }
@@ -144,6 +158,10 @@ function segments() {
       stops.slice(1).forEach((stop, index) => segment(stops[index], stop, peer.datapath).add(peer.name));
     } else if (isNear) {
       segment(me().name, peer.name, "none").add(peer.name);
+    }
+    for (const other of isRing() ? peer.links.filter(find) : []) {
+      const isApart = peer.relayed.includes(other) || find(other).relayed.includes(peer.name);
+      if (!isApart) segment(...[peer.name, other].sort(), "session").add(peer.name).add(other);
     }
     for (const other of peer.relayed.filter((name) => name !== me().name)) {
       segment(...[peer.name, other].sort(), "apart").add(peer.name).add(other);
@@ -175,6 +193,10 @@ function end(button, other) {
 }
 
 function curve(from, to, lower) {
+  if (from.dataset.side === "grid") {
+    const centres = [from, to].map((button) => box(isTiled() ? button.firstChild : button));
+    return `M${centres.map(({ x, y }) => `${x + lower} ${y - lower}`).join("L")}`;
+  }
   const [start, stop] = [end(from, to), end(to, from)].map((point) => ({ ...point, y: point.y + lower }));
   const site = from.closest(".site");
   let path = `M${start.x} ${start.y}`;

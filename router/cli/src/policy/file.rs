@@ -1,4 +1,4 @@
-//! Parses a policy file.
+//! Reads and writes policy files.
 
 use std::path::Path;
 
@@ -18,11 +18,16 @@ pub(super) fn read(file: &Path, namespace: Option<&str>) -> Result<Manifest, Cli
     Ok(parse(&cluster_entry::read_text(file)?, namespace).context(shown)?)
 }
 
+pub(super) fn to_yaml(document: &Value) -> anyhow::Result<String> {
+    serde_saphyr::to_string(document).context("cannot encode the policies")
+}
+
 fn parse(text: &str, namespace: Option<&str>) -> anyhow::Result<Manifest> {
-    let manifest = Manifest::read(&documents(text)?, namespace)?;
-    // A generator that fails prints nothing, and that must not delete a set.
+    let documents = documents(text)?;
+    let manifest = Manifest::read(&documents, namespace)?;
+    // A generator that fails prints nothing, and that must not pass for the export of a cluster without policies.
     anyhow::ensure!(
-        !manifest.policies.is_empty(),
+        !manifest.policies.is_empty() || documents == [Manifest::export(&[])],
         "contains no NetworkPolicy of networking.k8s.io/v1; `weft policy remove` deletes policies"
     );
     Ok(manifest)
@@ -77,6 +82,27 @@ spec:
             let names: Vec<String> =
                 parse(&text, None).unwrap().policies.into_iter().map(|one| one.name).collect();
             assert_eq!(names, ["web", "db"]);
+        }
+    }
+
+    #[test]
+    fn an_export_is_read_back_unchanged() {
+        let policy = |word: &str| weft_policy::Object {
+            kind: weft_policy::Kind::NetworkPolicy,
+            namespace: word.replace('.', ""),
+            name: word.replace('_', ""),
+            spec: serde_json::json!({
+                "podSelector": {"matchLabels": {word: word, "empty": ""}},
+                "ingress": [{}, {"from": [{"ipBlock": {"cidr": "::/0"}}, {"podSelector": {}}], "ports": [{"port": 80}]}],
+                "egress": [],
+            }),
+        };
+        let words = "web yes n off true null 1 007 1.10 1e3 0x1f 0o7 0b1 1_000 nan inf 2024-05-01";
+        let mut policies: Vec<_> = words.split(' ').map(policy).collect();
+        policies.extend(parse(JSON, None).unwrap().policies);
+        for policies in [policies, Vec::new()] {
+            let yaml = to_yaml(&Manifest::export(&policies)).unwrap();
+            assert_eq!(parse(&yaml, None).unwrap().policies, policies, "{yaml}");
         }
     }
 

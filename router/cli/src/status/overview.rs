@@ -1,13 +1,14 @@
-//! The default output of `weft status`: a health summary, problems with advice, and one line per peer.
+//! The default output of `weft status`: a health summary, problems with advice, and the peers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anstyle::{AnsiColor, Style};
 use weft_api::{Datapath, IpamState, Peer, Status};
 
+use super::health;
 use super::text::{NOTHING, or_nothing, rtt_column};
-use crate::table::{Table, printable};
+use crate::table::{Table, printable, spaced};
 use crate::vip::port;
 
 /// A peer heard from within this many milliseconds is shown as last seen "now". The value must exceed the ten-second
@@ -18,21 +19,39 @@ const NOW_MS: u64 = 20_000;
 const VIP_LINES: usize = 8;
 /// Maximum number of lines for the drops of single containers.
 const DROP_LINES: usize = 8;
+/// Maximum number of peers that get a line each.
+const PEER_LINES: usize = 16;
+
+/// Whether the cluster is so large that the overview must summarize to fit one screen.
+fn is_brief(status: &Status) -> bool {
+    status.peers.len() > PEER_LINES
+}
 
 /// Formats the overview.
 pub(super) fn overview(status: &Status) -> String {
     let mut text = headline(status);
-    if !status.problems.is_empty() {
-        text.push('\n');
-        text.push_str(&crate::problems::text(&status.problems, &status.peer.nickname));
+    let own = if is_brief(status) { health::worst_problems } else { crate::problems::text };
+    let mut problems = [own(&status.problems), health::problems_of_peers(status)];
+    if failing_peers(status) > 0 && !status.problems.iter().any(weft_api::Problem::is_error) {
+        problems.reverse();
     }
-    if !status.peers.is_empty() {
+    let problems = problems.concat();
+    if !problems.is_empty() {
+        text.push('\n');
+        text.push_str(&problems);
+    }
+    if !status.peers.is_empty() && !is_brief(status) {
         text.push('\n');
         text.push_str(&peers(status));
     }
     text.push('\n');
     text.push_str(&host(status));
     text
+}
+
+/// Counts the peers that report an error.
+fn failing_peers(status: &Status) -> usize {
+    status.peers.iter().filter_map(health::first_error).count()
 }
 
 /// Formats the first line: the router's health, and the numbers of peers and containers.
@@ -47,7 +66,13 @@ fn headline(status: &Status) -> String {
             (AnsiColor::Red, format!("has {} and {}", count(wrong, "problem"), count(warnings, "warning")))
         }
     };
-    let reachable = status.peers.iter().filter(|peer| peer.reachable && peer.datapath.is_some()).count();
+    let conjunction = if wrong == 0 { "but" } else { "and" };
+    let (colour, headline) = match failing_peers(status) {
+        0 => (colour, headline),
+        1 => (AnsiColor::Red, format!("{headline}, {conjunction} 1 peer has problems")),
+        failing => (AnsiColor::Red, format!("{headline}, {conjunction} {failing} peers have problems")),
+    };
+    let reachable = status.peers.iter().filter(|peer| !health::is_lost(peer)).count();
     let peers = match status.peers.len() {
         0 => "no other peers".to_owned(),
         all if all == reachable => format!("{} reachable", count(all, "peer")),
@@ -88,9 +113,23 @@ fn peers(status: &Status) -> String {
     table.render(&["RTT", "SENT", "RECEIVED"])
 }
 
+/// Counts the peers by datapath, and names those that are unreachable.
+fn peer_summary(status: &Status) -> String {
+    let (lost, reached): (Vec<&Peer>, Vec<&Peer>) =
+        status.peers.iter().partition(|peer| health::is_lost(peer));
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for peer in reached {
+        *counts.entry(or_nothing(peer.datapath)).or_default() += 1;
+    }
+    let lost: BTreeSet<&str> = lost.iter().map(|peer| peer.nickname.as_str()).collect();
+    let lost = (!lost.is_empty()).then(|| format!("{} unreachable", health::some_of(&lost)));
+    let counts = counts.iter().map(|(datapath, number)| format!("{number} on {datapath}"));
+    Vec::from_iter(lost.into_iter().chain(counts)).join("; ")
+}
+
 /// Returns the working datapath to a peer, if any. Kernel datapaths can keep forwarding while the peer's router is
 /// unreachable; the others cannot.
-pub(super) fn working_datapath(peer: &Peer) -> Option<Datapath> {
+fn working_datapath(peer: &Peer) -> Option<Datapath> {
     peer.datapath.filter(|datapath| peer.reachable || datapath.is_kernel())
 }
 
@@ -118,15 +157,22 @@ fn host(status: &Status) -> String {
     let mut table = Table::list();
     let mut row = |name: &str, value: String| table.row([name.to_owned(), value]);
     let peer = &status.peer;
+    if is_brief(status) {
+        row("Peers", peer_summary(status));
+    }
     row("Router", format!("{}, site {}, weft {}", peer.name, peer.site, status.version));
     if let Some(id) = &status.cluster_id {
         row("Cluster", id.clone());
     }
     row("Addresses", addresses(status));
     if !status.exposed.is_empty() {
-        row("This host", status.exposed.join(", "));
+        row("This host", spaced(&status.exposed));
     }
-    for (title, lines) in vip_rows(status) {
+    for (title, command, lines) in vip_rows(status) {
+        if is_brief(status) && lines.len() > 1 {
+            row(title, format!("{}; see `weft {command}`", lines.len()));
+            continue;
+        }
         let more = lines.len().saturating_sub(VIP_LINES);
         let rest = (more > 0).then(|| format!("and {more} more"));
         for (at, line) in lines.into_iter().take(VIP_LINES).chain(rest).enumerate() {
@@ -137,7 +183,9 @@ fn host(status: &Status) -> String {
         let drops: Vec<String> =
             status.drops.iter().map(|(reason, count)| format!("{reason} {count}")).collect();
         row("Dropped", format!("{} frames: {}", status.drops.values().sum::<u64>(), drops.join(", ")));
-        container_drops(status).for_each(|line| row("", line));
+        if !is_brief(status) {
+            container_drops(status).for_each(|line| row("", line));
+        }
     }
     row("More", "weft status peers|connections|ipam|attachments, weft doctor".to_owned());
     table.render(&[])
@@ -154,13 +202,17 @@ fn container_drops(status: &Status) -> impl Iterator<Item = String> {
 }
 
 /// Formats the published services and egress IPs, each with the owner of its VIP.
-fn vip_rows(status: &Status) -> [(&'static str, Vec<String>); 2] {
+fn vip_rows(status: &Status) -> [(&'static str, &'static str, Vec<String>); 2] {
     let on = |host: &Option<String>| {
         host.as_ref().map_or_else(|| "no owner".to_owned(), |host| format!("on {host}"))
     };
     let published = status.published.iter().map(|line| {
+        let idle = match line.out_of_rotation.len() {
+            0 => String::new(),
+            idle => format!(", {} out of rotation", count(idle, "backend")),
+        };
         format!(
-            "{} → {}{}, {}",
+            "{} → {}{}, {}{idle}",
             port(SocketAddr::new(line.address, line.port), &line.protocol),
             line.to,
             crate::vip::local_mark(line.is_local),
@@ -169,7 +221,7 @@ fn vip_rows(status: &Status) -> [(&'static str, Vec<String>); 2] {
     });
     let egress =
         status.egress.iter().map(|line| format!("{} as {}, {}", line.name, line.address, on(&line.host)));
-    [("Published", published.collect()), ("Egress", egress.collect())]
+    [("Published", "publish", published.collect()), ("Egress", "egress", egress.collect())]
 }
 
 fn addresses(status: &Status) -> String {

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_api::{Attachment, Connection, Datapath, Direction, Duplicate, Endpoint, Peer, Status};
 
-use super::overview::working_datapath;
-use crate::table::Table;
+use crate::table::{Table, spaced};
 
 /// The placeholder for an empty cell.
 pub(super) const NOTHING: &str = "-";
@@ -84,8 +83,10 @@ pub(super) fn peers(status: &Status) -> String {
         peer.map_or_else(|| name.clone(), |peer| peer.nickname.clone())
     };
     let mut peers: Vec<_> = status.peers.iter().collect();
-    peers.sort_by_key(|peer| &peer.nickname);
-    let mut table = Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
+    let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
+    peers.sort_by_key(|peer| (std::cmp::Reverse(worst(peer)), &peer.nickname));
+    let mut table =
+        Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION", "PROBLEMS"]);
     for peer in &peers {
         table.row([
             peer.nickname.clone(),
@@ -96,7 +97,11 @@ pub(super) fn peers(status: &Status) -> String {
             or_nothing(peer.hops),
             or_nothing(peer.via.as_ref().map(nickname)),
             or_nothing(peer.version.as_ref()),
+            Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str())).join(" "),
         ]);
+    }
+    if peers.iter().all(|peer| peer.problems.is_empty()) {
+        table.hide(&["PROBLEMS"]);
     }
     let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
@@ -134,7 +139,7 @@ pub(super) fn ipam(status: &Status) -> String {
         lines.push(("Reason", reason.clone()));
     }
     if let Some(range) = &ipam.range {
-        lines.push(("Range", range.clone()));
+        lines.push(("Range", range.to_string()));
         lines.push(("Owned here", ipam.owned.to_string()));
         lines.push(("Used here", ipam.used.to_string()));
         lines.extend((ipam.unowned > 0).then(|| ("Without owner", ipam.unowned.to_string())));
@@ -154,7 +159,10 @@ pub(super) fn ipam(status: &Status) -> String {
 fn duplicates(duplicates: &[Duplicate]) -> String {
     let mut table = Table::new(["DUPLICATE", "KEPT BY", "LOST BY", "SETTLEMENT", "ENDED"]);
     for Duplicate { address, winner, loser, settlement, ended } in duplicates {
-        table.row([address, winner, loser, settlement.as_str(), yes(*ended)].map(str::to_owned));
+        table.row(
+            [address.to_string().as_str(), winner, loser, settlement.as_str(), yes(*ended)]
+                .map(str::to_owned),
+        );
     }
     table.render(&[])
 }
@@ -203,7 +211,7 @@ pub(super) fn attachments(status: &Status) -> String {
                 attachment.netns.clone(),
                 attachment.interface.clone(),
                 or_nothing(Some(attachment.names.join(" ")).filter(|names| !names.is_empty())),
-                or_none(&attachment.addresses.join(" ")),
+                or_none(&spaced(&attachment.addresses)),
                 attachment.state.to_string(),
             ]);
         }
@@ -228,7 +236,7 @@ fn docker_table(mut containers: Vec<&Attachment>) -> String {
     for container in containers {
         table.row([
             container.display_name(),
-            or_none(&container.addresses.join(" ")),
+            or_none(&spaced(&container.addresses)),
             container.state.to_string(),
             or_nothing(container.names.get(1..).map(|others| others.join(" "))),
         ]);
@@ -248,16 +256,21 @@ fn label_table(attachments: &[&Attachment]) -> String {
 }
 
 /// Formats the named containers and their hosts.
-pub(super) fn names(containers: &[Endpoint], peers: &[Peer]) -> String {
+pub(super) fn names(containers: &[Endpoint]) -> String {
     if containers.is_empty() {
         return none("named containers");
     }
-    let mut table = Table::new(["NAMES", "ADDRESS", "HOST"]);
+    let mut table = Table::new(["NAMES", "ADDRESS", "HOST", "OUT OF ROTATION"]);
     for container in containers {
-        let is_lost =
-            peers.iter().any(|peer| peer.name == container.peer && working_datapath(peer).is_none());
-        let host = format!("{}{}", container.nickname, if is_lost { " (unreachable)" } else { "" });
-        table.row([container.names.join(" "), container.addresses.join(" "), host]);
+        table.row([
+            container.names.join(" "),
+            spaced(&container.addresses),
+            container.nickname.clone(),
+            or_nothing(container.out_of_rotation),
+        ]);
+    }
+    if containers.iter().all(|container| container.out_of_rotation.is_none()) {
+        table.hide(&["OUT OF ROTATION"]);
     }
     table.render(&[])
 }
@@ -274,7 +287,7 @@ fn pod_table(mut pods: Vec<&Attachment>) -> String {
         table.row([
             namespace,
             pod_name,
-            or_none(&pod.addresses.join(" ")),
+            or_none(&spaced(&pod.addresses)),
             pod.state.to_string(),
             pod.id.chars().take(12).collect(),
         ]);

@@ -59,7 +59,7 @@ impl FromStr for VipPort {
     }
 }
 
-/// A container name, qualified with its group if it has one.
+/// A container name, qualified with its namespace if it has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FullName(pub(crate) String);
 
@@ -69,7 +69,7 @@ impl FromStr for FullName {
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let name = text.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')).unwrap_or(text);
         let malformed =
-            || ConfigError("expected a container name, such as web, or web.shop in a group".to_owned());
+            || ConfigError("expected a container name, such as web, or web.shop in a namespace".to_owned());
         parse_full_name(name).map(Self).ok_or_else(malformed)
     }
 }

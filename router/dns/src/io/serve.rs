@@ -16,7 +16,7 @@ use crate::{Reply, Scope, Slots, Transport};
 
 /// The read and write timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum time that a new container's query waits for the container's names and group to become known. It is
+/// The maximum time that a new container's query waits for the container's names and namespace to become known. It is
 /// shorter than the 4 s timeout of Docker's resolver.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the server reports refused queries, and checks that the bridge of its sockets still exists.
@@ -92,11 +92,12 @@ pub(super) async fn serve(
 }
 
 fn reply(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Reply {
-    let client = shared.clients().get(sender).map(|client| (client.group.clone(), client.network.clone()));
-    let (group, network) = client.unwrap_or_default();
+    let client =
+        shared.clients().get(sender).map(|client| (client.namespace.clone(), client.network.clone()));
+    let (namespace, network) = client.unwrap_or_default();
     crate::reply(
         &shared.zone.read().unwrap_or_else(PoisonError::into_inner),
-        Scope { group: group.as_deref(), network: network.as_deref() },
+        Scope { namespace: namespace.as_deref(), network: network.as_deref() },
         query,
         transport,
     )
@@ -106,7 +107,7 @@ fn awaits_names(shared: &Shared, sender: IpAddr) -> bool {
     shared.clients().get(sender).is_some_and(|client| client.awaits_names)
 }
 
-/// Waits until the group of the sender is known.
+/// Waits until the namespace of the sender is known.
 async fn named(shared: &Shared, sender: IpAddr) {
     loop {
         let changed = shared.clients_changed.notified();
@@ -119,7 +120,7 @@ async fn named(shared: &Shared, sender: IpAddr) {
 
 /// Resolves a query, forwarding it to the host's resolvers if necessary; `None` if the message is not a query.
 async fn answer(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    let _ = timeout(NAMES_TIMEOUT, named(shared, sender)).await; // On timeout, the sender has no group.
+    let _ = timeout(NAMES_TIMEOUT, named(shared, sender)).await; // On timeout, the sender has no namespace.
     match reply(shared, sender, query, transport) {
         Reply::Answer(answer) => Some(answer),
         Reply::Ignore => None,
@@ -140,7 +141,7 @@ async fn answer(shared: &Shared, sender: IpAddr, query: &[u8], transport: Transp
     }
 }
 
-/// Answers a UDP query that must be forwarded or must wait for the sender's group.
+/// Answers a UDP query that must be forwarded or must wait for the sender's namespace.
 async fn answer_later(udp: Arc<UdpSocket>, shared: Arc<Shared>, from: SocketAddr, query: Vec<u8>) {
     if let Some(answer) = answer(&shared, from.ip(), &query, Transport::Udp).await {
         let _ = udp.try_send_to(&answer, from);

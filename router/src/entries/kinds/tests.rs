@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_api::{DeniedConnection, Installation, PodName};
+use weft_api::{DeniedConnection, PodName};
 use weft_fastpath::MacAddr;
 use weft_fastpath::nat::Protocol;
 use weft_gossip::golden::Golden;
@@ -17,6 +17,7 @@ use weft_sleeve::suite::Suites;
 
 use super::*;
 use crate::containers::attachments::Pod;
+use crate::containers::entries::Naming;
 use crate::peers::datapath::{Fastpath, Plaintext};
 use crate::vip::election::CandidateState;
 
@@ -57,14 +58,8 @@ fn offer() -> Offer {
 
 fn peers(golden: &mut Golden) {
     golden.entry("software", &(), &Software { version: "0.1.0".into() });
-    golden.entry("service", &(), &HostInstallation(Installation::Service));
-    let pod = Installation::DaemonSet { namespace: "weft".into(), pod: "weft-x7".into() };
-    golden.entry("daemon-set", &(), &HostInstallation(pod));
-    golden.entry(
-        "manual",
-        &(),
-        &HostInstallation(Installation::Manual { pid: 42, socket: Some("/run/a".into()) }),
-    );
+    let problems = HostProblems { errors: vec!["firewall-drops".into()], warnings: vec!["sysctl".into()] };
+    golden.entry("host-problems", &(), &problems);
     golden.entry("offer", &(), &offer());
     let plaintext = Plaintext::Within(vec![parse("192.0.2.0/24"), parse("2001:db8::/32")]);
     golden.entry(
@@ -121,9 +116,7 @@ fn ipam(golden: &mut Golden) {
 }
 
 fn containers(golden: &mut Golden) {
-    golden.entry("container-names", &MAC, &ContainerNames(["web.shop".into(), "www.shop".into()].into()));
     let labels = [("app".into(), "web".into())].into();
-    golden.entry("container-details", &MAC, &ContainerDetails { id: "c1".into(), labels });
     let pod = Pod {
         network: "weft".into(),
         name: Some(PodName { namespace: "shop".into(), name: "web-0".into() }),
@@ -133,8 +126,13 @@ fn containers(golden: &mut Golden) {
     };
     let naming =
         Naming { at: NOON, addresses: vec![parse("10.32.0.2/12")], spoof_check: true, pod: Some(pod) };
-    golden.entry("naming", &MAC, &naming);
-    golden.entry("not-serving", &MAC, &NotServing);
+    let names = ["web.shop".into(), "www.shop".into()].into();
+    golden.entry(
+        "container",
+        &MAC,
+        &Container { names, id: Some("c1".into()), labels, naming: Some(naming) },
+    );
+    golden.entry("not-serving", &MAC, &Registered { cannot_serve: true, ..Registered::default() });
     golden.entry(
         "reservation",
         &parse("10.32.0.2"),
@@ -143,7 +141,7 @@ fn containers(golden: &mut Golden) {
 }
 
 fn policies(golden: &mut Golden) {
-    golden.entry("policy-set", &"base".to_owned(), &PolicySet("[]".into()));
+    golden.entry("policy", &"shop/db".to_owned(), &AppliedPolicy("{}".into()));
     let state = PolicyState { known: Some(1), enforced: Some(2), has_unreadable: false };
     golden.entry("policy-state", &(), &state);
     golden.entry("policy-state-unreadable", &(), &PolicyState { has_unreadable: true, ..state });
@@ -208,7 +206,7 @@ fn a_registration_keeps_its_meaning() {
             health,
             is_internal: false,
         };
-        golden.entry(health.as_str(), &MAC, &Registered(registration));
+        golden.entry(health.as_str(), &MAC, &Registered { registration, cannot_serve: false });
     }
     golden.finish();
 }
@@ -248,7 +246,7 @@ fn every_kind_has_a_golden_entry() {
 fn no_kind_reads_a_value_above_its_size_limit() {
     let files = FILES.map(Golden::parse);
     for entry in files.iter().flat_map(Golden::entries) {
-        let is_large = entry.kind == PolicySet::KIND || entry.kind == 0xff03;
+        let is_large = entry.kind == AppliedPolicy::KIND || entry.kind == 0xff03;
         let padding = weft_gossip::golden::UNKNOWN_FIELD.repeat(if is_large { 1_400_000 } else { 11_000 });
         let value = [entry.value, &padding].concat();
         assert!(matches!(reencode(entry), Some(Ok(_))), "kind {}", entry.kind);

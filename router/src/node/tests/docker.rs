@@ -5,6 +5,7 @@ use std::time::Duration;
 use weft_api::{ContainerLabels, DockerHeartbeat, Health, Registration};
 
 use super::*;
+use crate::peers::entries::HostProblems;
 
 fn heartbeat(bench: &mut Bench, has_networks: Option<bool>) {
     bench.call(Request::DockerHeartbeat(DockerHeartbeat { has_networks, ..DockerHeartbeat::default() }));
@@ -105,4 +106,20 @@ fn in_a_range_without_a_static_block_only_an_ip_range_protects_a_static_address(
             "{pool}"
         );
     }
+}
+
+#[test]
+fn the_record_has_the_code_of_a_silent_plugin_until_it_returns() {
+    let errors = |bench: &Bench| {
+        let entries = &bench.node.peers.network.mesh.own_record().entries;
+        entries.get::<HostProblems>(&()).readable().map(|problems| problems.errors)
+    };
+    let mut bench = Bench::new();
+    assert_eq!(errors(&bench), None, "the kernel has not reported yet");
+    bench.applied(None);
+    heartbeat(&mut bench, Some(true));
+    bench.quiet();
+    assert_eq!(errors(&bench).unwrap(), ["docker-plugin-down"]);
+    heartbeat(&mut bench, Some(true));
+    assert!(errors(&bench).unwrap().is_empty());
 }

@@ -60,7 +60,7 @@ fn the_bridge_addresses_in_the_kernel_replace_the_saved_ones_but_a_reboot_does_n
         let exposed = in_kernel.iter().map(|net| net.parse().unwrap()).collect();
         bench.node.adopt_kernel(&KernelFindings { exposed, ..KernelFindings::default() }, bench.now);
         bench.quiet();
-        assert_eq!(bench.node.status(bench.now).exposed, [expected]);
+        assert_eq!(bench.node.status(bench.now).exposed, [expected.parse().unwrap()]);
         assert_eq!(listed(&bench).len(), 1);
     }
 }
@@ -144,7 +144,11 @@ fn a_bridge_address_outlasts_a_stale_record_but_not_a_lasting_duplicate() {
         node.peers.network.arbiter_mut().set(PeerName::from_u64(9), Presence::Reachable, leases);
         let now = bench.now + Duration::from_millis(millisecond);
         node.local.containers.update_leases(false, &mut node.peers, now);
-        assert_eq!(node.status(now).exposed == ["10.32.0.77/24"], is_kept, "after {millisecond} ms");
+        assert_eq!(
+            node.status(now).exposed == ["10.32.0.77/24".parse().unwrap()],
+            is_kept,
+            "after {millisecond} ms"
+        );
     }
 }
 
@@ -179,7 +183,7 @@ fn a_bridge_address_waits_for_a_winner_that_still_claims_to_own_it() {
             node.peers.network.arbiter_mut().set(winner, Presence::Reachable, leases);
             node.local.containers.update_leases(false, &mut node.peers, now);
             assert_eq!(
-                node.status(now).exposed == ["10.32.0.77/24"],
+                node.status(now).exposed == ["10.32.0.77/24".parse().unwrap()],
                 is_kept,
                 "{millisecond} ms of {steps:?}"
             );

@@ -3,7 +3,7 @@
 use weft_dns::Named;
 
 use super::*;
-use crate::containers::entries::ContainerDetails;
+use crate::containers::entries::Container;
 use crate::containers::names::unpublished;
 
 /// Returns the containers last sent to the DNS server, each as its names and addresses.
@@ -54,15 +54,8 @@ fn a_container_keeps_its_names_and_labels_over_a_restart_and_one_that_is_gone_do
     let mut state = State::decode(&bench.node.state().encode()).unwrap();
     state.attachments.retain(|attachment| attachment.key.id == "c1");
     let again = Bench::with(state);
-    let named = again
-        .node
-        .peers
-        .network
-        .mesh
-        .own_record()
-        .entries
-        .readable::<crate::containers::entries::ContainerNames>();
-    assert_eq!(named.flat_map(|(_, names)| names.0).collect::<Vec<_>>(), ["web"]);
+    let named = again.node.peers.network.mesh.own_record().entries.readable::<Container>();
+    assert_eq!(named.flat_map(|(_, container)| container.names).collect::<Vec<_>>(), ["web"]);
     let kept = &again.node.status(again.now).attachments[0];
     assert_eq!((kept.names.join(" "), kept.labels["app"].as_str()), ("web".to_owned(), "shop"));
 }
@@ -81,7 +74,7 @@ fn containers_with_too_many_labels_are_left_out_whole_and_reported() {
     bench.attach("c1");
     let sent_to_dns = sent_to_dns(bench.quiet()).unwrap();
     assert!(sent_to_dns.iter().any(|container| container.starts_with("c1 ")));
-    let details = bench.node.peers.network.mesh.own_record().entries.readable::<ContainerDetails>();
+    let details = bench.node.peers.network.mesh.own_record().entries.readable::<Container>();
     assert_eq!((sent_to_dns.len(), details.count()), (10, 10));
     bench.assert_problem(Code::LabelsTooLarge);
     let left_out: Vec<_> = unpublished(&bench.node.local.containers).map(|one| one.subject).collect();

@@ -72,17 +72,15 @@ impl Bench {
 fn the_first_pod_gives_the_host_an_address_which_is_the_gateway_of_all() {
     let mut bench = Bench::new();
     let first = bench.wired(add("c1"));
-    assert_eq!(
-        (first.gateway.as_deref(), &first.addresses[..]),
-        (Some("10.32.0.1"), &["10.32.0.2/24".to_owned()][..])
-    );
+    assert_eq!(first.gateway, Some("10.32.0.1".parse().unwrap()));
+    assert_eq!(first.addresses, ["10.32.0.2/24".parse().unwrap()]);
     assert_eq!(first.routes, [CniRoute { dst: "0.0.0.0/0".into(), gw: Some("10.32.0.1".into()) }]);
     let (_, link) = bench.pod(add("c2"));
     assert_eq!(
         link.unwrap().default_routes,
         [("0.0.0.0/0".parse().unwrap(), Some("10.32.0.1".parse().unwrap()))]
     );
-    assert_eq!(bench.node.status(bench.now).exposed, ["10.32.0.1/24"]);
+    assert_eq!(bench.node.status(bench.now).exposed, ["10.32.0.1/24".parse().unwrap()]);
     assert!(bench.node.state().host.outward);
 }
 
@@ -97,8 +95,8 @@ fn after_a_range_change_old_and_new_pods_have_a_gateway_and_masquerade() {
     state.host.exposed = earlier("1");
     state.attachments[0].addresses = earlier("2");
     let mut bench = Bench::with(state);
-    assert_eq!(bench.wired(add("new")).gateway.as_deref(), Some("10.32.0.1"));
-    assert_eq!(bench.wired(add("old")).gateway.as_deref(), Some("10.99.0.1"));
+    assert_eq!(bench.wired(add("new")).gateway, Some("10.32.0.1".parse().unwrap()));
+    assert_eq!(bench.wired(add("old")).gateway, Some("10.99.0.1".parse().unwrap()));
     let masquerade = bench.node.desired_host().rules.masquerade.unwrap();
     assert_eq!(masquerade.earlier, ["10.99.0.0/24".parse().unwrap()].into());
 }
@@ -109,11 +107,11 @@ fn with_a_prefix_every_address_has_an_ipv6_address_beside_it() {
     let ipv6 = Ipv6Addresses { prefix: "fd00:32::/96".parse().unwrap(), range };
     let mut bench = Bench::of(State::default(), None, Some(ipv6));
     let pod = bench.wired(add("c1"));
-    assert_eq!(pod.addresses, ["10.32.0.2/24", "fd00:32::a20:2/120"]);
-    assert_eq!(pod.gateway6.as_deref(), Some("fd00:32::a20:1"));
-    assert_eq!(pod.routes[1], CniRoute { dst: "::/0".into(), gw: pod.gateway6 });
+    assert_eq!(pod.addresses, ["10.32.0.2/24", "fd00:32::a20:2/120"].map(|net| net.parse().unwrap()));
+    assert_eq!(pod.gateway6, Some("fd00:32::a20:1".parse().unwrap()));
+    assert_eq!(pod.routes[1], CniRoute { dst: "::/0".into(), gw: Some("fd00:32::a20:1".into()) });
     let status = bench.node.status(bench.now);
-    assert_eq!(status.exposed, ["10.32.0.1/24", "fd00:32::a20:1/120"]);
+    assert_eq!(status.exposed, ["10.32.0.1/24".parse().unwrap(), "fd00:32::a20:1/120".parse().unwrap()]);
     assert_eq!(status.attachments[0].addresses, pod.addresses);
     let host = bench.node.desired_host();
     assert_eq!(host.links.addresses.len(), 3, "the third is that of the DNS server");

@@ -1,19 +1,36 @@
 //! Tests of network policies: when they reach the kernel, and which pods wait for them.
 
 use serde_json::json;
-use weft_api::{CniAdd, DEFAULT_POLICY_SET, PodName, Response};
+use weft_api::{CniAdd, PodName, Response};
 use weft_gossip::ClusterEntry;
 use weft_policy::{Kind, Object, Objects, Pod, Policies, labels};
 
 use super::pods::add;
 use super::*;
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 
 /// The call of `weft policy apply`.
 pub(super) fn apply(policies: &[Object]) -> Request {
-    let set = PolicySet(serde_json::to_string(policies).unwrap());
-    let entry = ClusterEntry::new(&DEFAULT_POLICY_SET.to_owned(), Some(&set));
-    Request::SetClusterEntries { entries: vec![hex::encode(entry.encode())] }
+    let entry = |policy: &Object| {
+        let id = AppliedPolicy::id_of(&policy.namespace, &policy.name);
+        hex::encode(ClusterEntry::new(&id, Some(&AppliedPolicy::from(policy))).encode())
+    };
+    Request::SetClusterEntries { entries: policies.iter().map(entry).collect() }
+}
+
+/// The call of `weft policy remove`.
+pub(super) fn remove(id: &str) -> Request {
+    let tombstone = ClusterEntry::new::<AppliedPolicy>(&id.to_owned(), None);
+    Request::SetClusterEntries { entries: vec![hex::encode(tombstone.encode())] }
+}
+
+pub(super) fn deny_all() -> Object {
+    Object {
+        kind: Kind::NetworkPolicy,
+        namespace: String::new(),
+        name: "all".into(),
+        spec: json!({"podSelector": {}}),
+    }
 }
 
 /// Policies that isolate all pods of the namespace `default` and list these pods as endpoints.
@@ -297,9 +314,9 @@ fn a_pod_whose_name_was_lost_is_recognised_by_its_address() {
 }
 
 /// Stores a policy entry without the checks of the API, as gossip from a later version does.
-pub(super) fn receive(bench: &mut Bench, id: &str, objects: Option<serde_json::Value>) {
-    let set = objects.map(|objects| PolicySet(objects.to_string()));
-    let entry = ClusterEntry::new(&id.to_owned(), set.as_ref());
+pub(super) fn receive(bench: &mut Bench, id: &str, object: Option<serde_json::Value>) {
+    let policy = object.map(|object| AppliedPolicy(object.to_string()));
+    let entry = ClusterEntry::new(&id.to_owned(), policy.as_ref());
     bench.node.peers.network.mesh.set_cluster_entry(entry, bench.now).unwrap();
     bench.node.handle_timeout(bench.now);
     bench.quiet();
@@ -316,10 +333,10 @@ fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
     ] {
         let mut bench = Bench::new();
         bench.attached("db");
-        receive(&mut bench, "default/db", Some(json!([known])));
+        receive(&mut bench, "default/db", Some(known.clone()));
         let mut later = known.clone();
         later[field] = value;
-        receive(&mut bench, "default/db", Some(json!([later])));
+        receive(&mut bench, "default/db", Some(later));
         assert!(bench.closed().is_empty());
         assert_eq!(bench.node.status(bench.now).policies.lagging.len(), 1);
         let mut restarted = Bench::with(State::decode(&bench.node.state().encode()).unwrap());
@@ -337,7 +354,7 @@ fn the_version_before_an_unreadable_policy_stays_in_force_across_a_restart() {
 fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select() {
     let mut bench = Bench::new();
     bench.attached("db");
-    for (id, closed) in [("default/shop/web", 0), ("default/web", 1), ("shop", 1)] {
+    for (id, closed) in [("shop/web", 0), ("default/web", 1), ("shop", 1)] {
         receive(&mut bench, id, Some(json!({"format": 2})));
         assert_eq!(bench.closed().len(), closed, "{id}");
         assert_eq!(bench.assert_problem(Code::PolicyUnreadable).subject, format!("policy/{id}"));
@@ -357,14 +374,34 @@ fn an_unreadable_policy_without_a_version_before_it_closes_what_it_could_select(
 fn entries_near_their_size_limit_are_reported() {
     let mut bench = Bench::new();
     let mesh = &mut bench.node.peers.network.mesh;
-    let padded = PolicySet(format!("[{}]", " ".repeat(200_000)));
+    let padded = AppliedPolicy(format!("[{}]", " ".repeat(200_000)));
     for number in 0..100 {
         if mesh
-            .set_cluster_entry(ClusterEntry::new(&format!("set{number}"), Some(&padded)), bench.now)
+            .set_cluster_entry(ClusterEntry::new(&format!("shop/p{number}"), Some(&padded)), bench.now)
             .is_err()
         {
             break;
         }
     }
     bench.assert_problem(Code::EntriesFull);
+}
+
+#[test]
+fn a_call_that_changes_no_entry_writes_nothing() {
+    let mut bench = Bench::new();
+    bench.attached("db");
+    for (request, expected) in [
+        (remove("default/all"), false),
+        (apply(&[deny_all()]), true),
+        (apply(&[deny_all()]), false),
+        (remove("default/all"), true),
+        (remove("default/all"), false),
+    ] {
+        bench.call(request);
+        assert_eq!(words(&bench.quiet()) == ["persist"], expected);
+        bench.applied(None);
+        let outputs = bench.quiet();
+        let is_reply = |output: &Output| matches!(output, Output::Reply(_, Ok(Response::Written { changed, .. })) if *changed == expected);
+        assert!(outputs.iter().any(is_reply), "{outputs:?}");
+    }
 }

@@ -7,8 +7,9 @@ use weft_fastpath::nat::Protocol;
 use weft_fastpath::vip::{LanNic, Nics};
 use weft_gossip::ClusterEntry;
 
-use super::policies::apply;
+use super::policies::{apply, deny_all, remove};
 use super::*;
+use crate::policy::entries::AppliedPolicy;
 use crate::vip::entries::Published;
 
 pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 50);
@@ -44,10 +45,10 @@ fn published_with(is_local: bool) -> State {
     bench.node.state()
 }
 
-/// Makes a state remember that the cluster had a policy set, which its cluster entries lack.
+/// Makes a state remember that the cluster had a policy, which its cluster entries lack.
 fn without_policies(mut state: State) -> State {
     let mut bench = Bench::new();
-    bench.call(apply(&[]));
+    bench.call(apply(&[deny_all()]));
     bench.quiet();
     state.policies = bench.node.state().policies;
     state
@@ -68,7 +69,7 @@ fn a_host_without_policies_gives_up_its_vip_and_its_names_until_it_has_some() {
     assert_eq!(closed.node.status(closed.now).policies.closed, ["web"]);
     assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (None, 0));
 
-    closed.call(apply(&[]));
+    closed.call(remove(AppliedPolicy::NONE));
     closed.quiet();
     assert_eq!((backends_as_owner(&mut closed), in_dns(&closed, me)), (Some(1), 1));
 }
@@ -109,7 +110,8 @@ fn a_former_record_restores_a_container_with_all_its_addresses_but_not_a_later_o
         again.node.local.containers.recover_names(former, &mut again.node.peers.addresses, again.now);
         again.quiet();
         let shown = again.node.status(again.now).attachments.remove(0);
-        let restored = [shown.names == ["web"], shown.addresses == addresses, shown.spoof_check];
+        let found = Vec::from_iter(shown.addresses.iter().map(ToString::to_string));
+        let restored = [shown.names == ["web"], found == addresses, shown.spoof_check];
         assert_eq!(restored, [is_same; 3]);
     }
 }
@@ -195,4 +197,36 @@ fn a_local_port_whose_backend_cannot_see_its_clients_is_reported() {
     let mut bench = Bench::with(state);
     assert_eq!(backends_as_owner(&mut bench), Some(1));
     bench.assert_problem(Code::VipHidesClient);
+}
+
+#[test]
+fn names_and_vips_show_a_paused_backend() {
+    let mut bench = Bench::with(published());
+    let shown = |bench: &Bench| {
+        let port = bench.node.status(bench.now).published.remove(0);
+        let endpoints = bench.node.overview(bench.now).endpoints();
+        let in_names = endpoints.iter().find_map(|endpoint| endpoint.out_of_rotation);
+        (port.serving, port.out_of_rotation.first().map(|idle| idle.reason), in_names)
+    };
+    assert_eq!(shown(&bench), (Some(1), None, None));
+    let registration = Registration { health: Health::Paused, ..Default::default() };
+    bench.call(Request::Register { id: "web".into(), registration });
+    bench.quiet();
+    let paused = Some(weft_api::OutOfRotation::Paused);
+    assert_eq!(shown(&bench), (Some(0), paused, paused));
+}
+
+#[test]
+fn a_router_without_its_policies_is_ready_only_for_the_pods_of_kubernetes() {
+    let mut bench = Bench::with(without_policies(published()));
+    bench.quiet();
+    bench.applied(None);
+    bench.assert_problem(Code::PoliciesUnknown);
+    assert!(!bench.node.status(bench.now).ready);
+    assert!(bench.node.overview(bench.now).takes_pods(true).is_err());
+
+    bench.node.local.policies.wait_for_confirmation();
+    let status = bench.node.status(bench.now);
+    assert!(status.ready && status.problems.iter().all(|problem| !problem.code.makes_unready()));
+    assert!(bench.node.overview(bench.now).takes_pods(true).is_ok());
 }

@@ -29,8 +29,8 @@ fn with_unknown_value(value: &Value, known: &[&str]) -> Vec<Value> {
     known.iter().map(replace).collect()
 }
 
-fn set(name: &str, spec: &Value) -> Value {
-    json!([{"kind": "NetworkPolicy", "namespace": "", "name": name, "spec": spec}])
+fn policy(name: &str, spec: &Value) -> Value {
+    json!({"kind": "NetworkPolicy", "namespace": "", "name": name, "spec": spec})
 }
 
 impl Bench {
@@ -62,7 +62,7 @@ impl Bench {
 }
 
 #[test]
-fn an_unknown_field_or_value_at_any_depth_makes_a_set_unreadable() {
+fn an_unknown_field_or_value_at_any_depth_makes_a_policy_unreadable() {
     let selector = json!({"matchLabels": {}, "matchExpressions": [{"key": "id", "operator": "Exists"}]});
     let peers =
         json!([{"podSelector": selector, "namespaceSelector": {}}, {"ipBlock": {"cidr": "10.0.0.0/8"}}]);
@@ -73,7 +73,7 @@ fn an_unknown_field_or_value_at_any_depth_makes_a_set_unreadable() {
         "ingress": [{"from": peers, "ports": ports}],
         "egress": [{"to": peers, "ports": ports}],
     });
-    let known = set("db", &spec);
+    let known = policy("db", &spec);
     let values = with_unknown_value(&known, &["NetworkPolicy", "Exists", "Ingress", "TCP"]);
     let mut bench = Bench::new();
     bench.attached("db");
@@ -92,17 +92,17 @@ fn an_unknown_field_or_value_at_any_depth_makes_a_set_unreadable() {
 #[test]
 fn containers_that_an_unreadable_policy_may_have_taken_over_stay_isolated() {
     let selecting = |id| json!({"podSelector": {"matchLabels": {"id": id}}});
-    for change in [None, Some(set("db", &selecting("other")))] {
+    for change in [None, Some(policy("db", &selecting("other")))] {
         let mut bench = Bench::new();
         bench.attached("db");
-        receive(&mut bench, "default/db", Some(set("db", &selecting("db"))));
-        receive(&mut bench, "default/web", Some(set("web", &selecting("web"))));
-        receive(&mut bench, "default/web", Some(set("web", &json!({"podSelector": {}, "unless": 1}))));
+        receive(&mut bench, "default/db", Some(policy("db", &selecting("db"))));
+        receive(&mut bench, "default/web", Some(policy("web", &selecting("web"))));
+        receive(&mut bench, "default/web", Some(policy("web", &json!({"podSelector": {}, "unless": 1}))));
         receive(&mut bench, "default/db", change);
         assert_eq!(bench.isolated(), 1);
         assert!(bench.assert_problem(Code::PolicyUnreadable).message.contains("stay isolated"));
         assert_eq!(bench.restarted().restarted().isolated(), 1);
-        receive(&mut bench, "default/web", Some(set("web", &selecting("web"))));
+        receive(&mut bench, "default/web", Some(policy("web", &selecting("web"))));
         assert_eq!(bench.isolated(), 0);
     }
 }
@@ -111,8 +111,8 @@ fn containers_that_an_unreadable_policy_may_have_taken_over_stay_isolated() {
 fn an_unreadable_policy_of_another_namespace_keeps_nothing_isolated() {
     let mut bench = Bench::new();
     bench.attached("db");
-    receive(&mut bench, "default/db", Some(set("db", &json!({"podSelector": {}}))));
-    receive(&mut bench, "default/shop/web", Some(json!({"format": 2})));
+    receive(&mut bench, "default/db", Some(policy("db", &json!({"podSelector": {}}))));
+    receive(&mut bench, "shop/web", Some(json!({"format": 2})));
     receive(&mut bench, "default/db", None);
     assert!(bench.closed().is_empty() && bench.isolated() == 0);
 }
@@ -161,6 +161,6 @@ fn a_router_that_can_read_all_policies_names_the_peer_that_cannot() {
     receive(&mut older, "default/db", Some(json!({"format": 2})));
     let directory = older.node.directory();
     let mut newer = Bench::launched(state, None, None, |mesh| MeshConfig { directory, ..mesh });
-    receive(&mut newer, "default/db", Some(set("db", &json!({"podSelector": {}}))));
+    receive(&mut newer, "default/db", Some(policy("db", &json!({"podSelector": {}}))));
     assert_eq!(newer.assert_problem(Code::PolicyUnreadable).subject, "older");
 }

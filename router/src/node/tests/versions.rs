@@ -4,7 +4,7 @@ use weft_gossip::{ClusterEntry, RecordEntry};
 use weft_schema::Kind;
 
 use super::*;
-use crate::peers::entries::Software;
+use crate::peers::entries::{HostProblems, Software};
 
 /// A value without any field that this version knows.
 struct Later<const KIND: u16>;
@@ -72,4 +72,14 @@ fn a_cluster_entry_of_an_unknown_kind_is_reported_and_survives_a_restart_until_i
     assert_eq!(bench.assert_problem(Code::EntryUnreadable).subject, "unknown/1000");
     write(&mut bench, None);
     assert!(!is_reported(&bench));
+}
+
+#[test]
+fn a_later_code_keeps_its_name_but_other_text_is_not_shown() {
+    let mut bench = Bench::new();
+    let errors = vec!["later-code".to_owned(), "run `reboot`".to_owned(), "x".repeat(41)];
+    let mesh = &mut bench.node.peers.network.mesh;
+    mesh.set(&(), Some(&HostProblems { errors, warnings: Vec::new() }), bench.now);
+    let codes = HostProblems::of(mesh.own_record()).into_iter().map(|problem| problem.code);
+    assert_eq!(Vec::from_iter(codes), ["later-code", "unknown", "unknown"]);
 }

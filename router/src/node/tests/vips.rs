@@ -53,9 +53,9 @@ impl Peer {
             0 => (Kind::Endpoint, codec::encode(&mac), endpoint([10, 32, self.number, 9].into())),
             1 => (Kind::Endpoint, container, endpoint(address)),
             2 => (
-                Kind::ContainerNames,
+                Kind::Container,
                 container,
-                wire::ContainerNames { names: vec!["web".into()] }.encode_to_vec(),
+                wire::Container { names: vec!["web".into()], ..Default::default() }.encode_to_vec(),
             ),
             3 => (
                 Kind::EgressUsers,

@@ -14,6 +14,7 @@ use weft_gossip::PeerName;
 use super::Network;
 use super::status::{Reach, bad_links_here};
 use crate::peers::Electorate;
+pub(crate) use unreachable::{awaits_target, target_problems};
 
 /// The maximum number of peers that are listed by name in one message.
 const NAMED: usize = 5;
@@ -24,7 +25,7 @@ const CONGESTION_SHOWN: Duration = Duration::from_secs(900);
 pub(crate) fn lines(network: &Network, electorate: Electorate, now: Instant) -> Vec<Finding> {
     let mut lines = datapath::lines(network, now);
     lines.extend(unreachable::lines(network, electorate, now));
-    lines.extend(link_problems(network).chain(congestion_problem(network, now)).map(Finding::from));
+    lines.extend(link_problems(network).map(Finding::from));
     lines
 }
 
@@ -59,7 +60,7 @@ fn link_problems(network: &Network) -> impl Iterator<Item = Problem> {
 }
 
 /// Suggests `uplink-rate` if this gateway has recently filled a queue in the network.
-fn congestion_problem(network: &Network, now: Instant) -> Option<Problem> {
+pub(crate) fn congestion_problem(network: &Network, now: Instant) -> Option<Problem> {
     let (congestion, _) = network.forwarding.congestion.filter(|(_, at)| now < *at + CONGESTION_SHOWN)?;
     let host = &network.settings.host;
     let rate = congestion.rate;

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use weft_gossip::{ConnectionError, ConnectionState, ConnectionView, Mesh, Record, Target, TransportKind};
 
-/// The command-line dial targets through which this router joins the cluster.
+/// The dial targets through which this router joins the cluster.
 #[derive(Debug)]
 pub(crate) struct Joining {
-    /// The peers that were given at launch.
-    pub(crate) launched_with: Vec<String>,
+    /// The setting `peers`.
+    pub(crate) configured: Vec<Target>,
+    /// The targets from `weft peer add`, which are saved.
+    pub(crate) added: BTreeSet<Target>,
 }
 
 impl Joining {
@@ -31,7 +33,7 @@ impl Joining {
         awaited.iter().map(ToString::to_string).collect()
     }
 
-    /// Returns the command-line targets that are still being dialled. Excludes this router's own address, which appears
+    /// Returns the configured targets that are still being dialled. Excludes this router's own address, which appears
     /// when all hosts share one peer list.
     pub(crate) fn expected_targets(&self, mesh: &Mesh) -> Vec<Target> {
         let own = mesh.connections().filter(|view| view.target && view.state == ConnectionState::Failed);
@@ -39,8 +41,8 @@ impl Joining {
         let vacant = mesh.vacant_targets();
         let targets: BTreeSet<Target> =
             mesh.targets().into_iter().filter(|target| !vacant.contains(target)).collect();
-        let given = self.launched_with.iter().filter_map(|given| given.parse::<Target>().ok());
-        given.filter(|given| targets.contains(given) && !own.contains(&given.to_string())).collect()
+        let given = self.configured.iter();
+        given.filter(|given| targets.contains(given) && !own.contains(&given.to_string())).cloned().collect()
     }
 }
 

@@ -56,17 +56,18 @@ impl Network {
         ApiError::failed(format!("{error}: {advice}")).into()
     }
 
-    /// Reports what keeps this host from being a member, or the cluster from being changed.
+    /// Reports what keeps the cluster from being changed.
     pub(crate) fn membership_problems(&self, now: Instant) -> impl Iterator<Item = Problem> {
         let percent = self.mesh.percent_of_member_limit();
         let full = (percent >= NEARLY_FULL).then(|| {
             let text = format!("tokens and hosts use {} % of their size limit", percent.min(100));
             Problem::warning(Code::EntriesFull, "members", text, FREE_ROOM)
         });
-        [self.own_admission_problem(now), self.no_admin_problem(now), full].into_iter().flatten()
+        [self.no_admin_problem(now), full].into_iter().flatten()
     }
 
-    fn own_admission_problem(&self, now: Instant) -> Option<Problem> {
+    /// Reports what keeps this host from being a member.
+    pub(crate) fn own_admission_problem(&self, now: Instant) -> Option<Problem> {
         let host = &self.settings.nickname;
         match self.mesh.admission(self.mesh.own_record(), now) {
             Ok(Admission::Admin | Admission::Authorized) => None,

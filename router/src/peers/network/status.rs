@@ -9,7 +9,7 @@ use weft_sleeve::dataplane::Counters;
 
 use super::{Network, refusals};
 use crate::peers::datapath::{self, Datapaths};
-use crate::peers::entries::{Endpoint, LinkQuality, RelayedPeer, Software};
+use crate::peers::entries::{Endpoint, HostProblems, LinkQuality, RelayedPeer, Software};
 
 /// The number of reachable peers up to which the sessions between them are listed. That list is quadratic.
 const LINKED_PEERS: usize = 64;
@@ -119,6 +119,7 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
         site: record.site.clone(),
         role: network.role(record.name),
         version: Software::version_of(record),
+        problems: if reachable { HostProblems::of(record) } else { Vec::new() },
         reachable,
         hops: reachable.then(|| u32::try_from(relays.len()).unwrap_or(u32::MAX).saturating_add(1)),
         via: relays.first().map(ToString::to_string),

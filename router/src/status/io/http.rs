@@ -108,7 +108,7 @@ async fn health(State(calls): CallQueue) -> HttpResponse {
     }
 }
 
-/// `GET /readyz` succeeds if the bridge is set up and addresses can be allocated.
+/// `GET /readyz` succeeds if the router can attach containers.
 async fn readiness(State(calls): CallQueue) -> HttpResponse {
     match ask(&calls, Request::Health, None).await {
         Ok(Response::Done(reasons)) if !reasons.is_empty() => {

@@ -12,7 +12,7 @@ use weft_policy::{PodIndex, Policies};
 use weft_testbed::Directory;
 
 use super::{POLICY, assert_filled};
-use crate::policy::entries::PolicySet;
+use crate::policy::entries::AppliedPolicy;
 use crate::store::State;
 use crate::store::io::{self, Store, protection};
 
@@ -104,9 +104,83 @@ fn every_golden_state_directory_is_loaded_with_its_meaning() {
         let mesh = Mesh::new(config(key, &state, store.directory()), Entropy::seeded(1), now);
         assert_membership(&mesh, now);
         assert!(mesh.records().map(|record| &record.nickname).eq(["host2"]));
-        let sets: Vec<(String, PolicySet)> = mesh.cluster_entries().readable().collect();
-        assert_eq!(sets, [("default/db".to_owned(), PolicySet(POLICY.into()))]);
+        let sets: Vec<(String, AppliedPolicy)> = mesh.cluster_entries().readable().collect();
+        assert_eq!(sets, [("default/db".to_owned(), AppliedPolicy(POLICY.into()))]);
         let entries = mesh.cluster_entries();
         assert!(entries.in_force().all(|entry| entries.is_trusted(entry)));
     }
+}
+
+// TEMPORARY
+#[test]
+fn zz_generate() {
+    let Ok(out) = std::env::var("GEN") else { return };
+    let mut now = Instant::now();
+    let mut state = super::filled();
+    let cluster = state.launch.cluster_id.unwrap();
+    let admin = |state: &State, directory, ago: u64, now: &mut Instant| {
+        let c = MeshConfig {
+            keyring: Keyring::new(SECRET),
+            unix_time: SAVED_AT - Duration::from_secs(ago),
+            ..config([1; 32], state, directory)
+        };
+        let mut mesh = Mesh::new(c, Entropy::seeded(ago), *now);
+        *now += Duration::from_secs(3);
+        mesh.handle_timeout(*now);
+        mesh
+    };
+    let save = |state: &mut State, mesh: &Mesh| {
+        state.cluster_entries = mesh.cluster_entries().snapshot();
+        state.membership = mesh.saved_membership();
+    };
+    let issue = |mesh: &mut Mesh, ttl, now| {
+        mesh.issue_token(
+            weft_gossip::TokenOptions { ttl: Duration::from_secs(ttl), is_reusable: false, is_admin: false },
+            now,
+        )
+        .unwrap()
+        .remove(0)
+    };
+    let mut mesh = admin(&state, Vec::new(), 200_000, &mut now);
+    let _ = cluster;
+    mesh.found_cluster(now);
+    issue(&mut mesh, 1, now);
+    mesh.set_cluster_entry(
+        weft_gossip::ClusterEntry::new(&"default/db".to_owned(), Some(&AppliedPolicy(POLICY.into()))),
+        now,
+    )
+    .unwrap();
+    mesh.renew_cluster_entries(|_| true, now).unwrap();
+    save(&mut state, &mesh);
+    let mut mesh = admin(&state, Vec::new(), 100, &mut now);
+    let tokens = [3600, 3600, 3600, 3600, 1].map(|ttl| issue(&mut mesh, ttl, now));
+    mesh.revoke_token(tokens[3].terms().id, now).unwrap();
+    save(&mut state, &mesh);
+    for n in [3u8, 2] {
+        let mut other = Mesh::new(config([n; 32], &super::filled(), Vec::new()), Entropy::seeded(1), now);
+        other.join(&tokens[n as usize - 1], now).unwrap();
+        other.handle_timeout(now + Duration::from_secs(3));
+        mesh = admin(&state, other.directory(), 50, &mut now);
+        mesh.authorize_pending(now).unwrap();
+        if n == 3 {
+            mesh.lock_out(other.name(), now).unwrap();
+        }
+        save(&mut state, &mesh);
+    }
+    let mut mesh = Mesh::new(config([1; 32], &state, mesh.directory()), Entropy::seeded(1), now);
+    mesh.join(&tokens[0], now).unwrap();
+    mesh.handle_timeout(now + Duration::from_secs(3));
+    save(&mut state, &mesh);
+    for (name, bytes) in [("state", state.encode()), ("directory", mesh.directory())] {
+        let dir = Directory::new();
+        let (store, _) = Store::open(dir.path()).unwrap();
+        store.save(&bytes).unwrap();
+        let text: String = fs::read(dir.path().join("state"))
+            .unwrap()
+            .chunks(64)
+            .map(|line| hex::encode(line) + "\n")
+            .collect();
+        fs::write(format!("{out}/golden/0.1/state/{name}.hex"), text).unwrap();
+    }
+    fs::write(format!("{out}/fuzz/corpus/state/filled"), state.encode()).unwrap();
 }

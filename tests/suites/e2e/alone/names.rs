@@ -96,13 +96,13 @@ fn names_outlive_a_router_that_is_killed_and_started_again() -> Result<()> {
 }
 
 #[test]
-fn a_name_belongs_to_its_group_in_answers_and_in_policies() -> Result<()> {
+fn a_name_belongs_to_its_namespace_in_answers_and_in_policies() -> Result<()> {
     scenario_alone(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::mesh(&mut hosts, &[])?;
-        let attach = |host: usize, name: &str, group: &str| -> Result<Container> {
+        let attach = |host: usize, name: &str, namespace: &str| -> Result<Container> {
             let mut container = fabric.container(name)?;
-            hosts[host].attach_with(&mut container, &["--name", name, "--group", group])?;
+            hosts[host].attach_with(&mut container, &["--name", name, "--namespace", namespace])?;
             Ok(container)
         };
         let (db, web) = (attach(0, "db", "shop")?, attach(1, "web", "shop")?);
@@ -116,7 +116,7 @@ fn a_name_belongs_to_its_group_in_answers_and_in_policies() -> Result<()> {
         wait_finds(&db, "web.blog.", &[other_web.address()], SOON)?;
 
         let said = apply(fabric, &hosts[0], "db", "ingress: []")?;
-        ensure!(said.contains("does not apply in the groups blog, shop"), "{said}");
+        ensure!(said.contains("does not apply in the namespaces blog, shop"), "{said}");
         let file = fabric.home().join("shop.yaml");
         std::fs::write(
             &file,
@@ -136,8 +136,11 @@ fn a_name_belongs_to_its_group_in_answers_and_in_policies() -> Result<()> {
         ensure!([test("web.shop")?, test("web.blog")?, test("db.shop")?] == [0, 1, 1]);
         let denied = hosts[0].weft(&["ping", "-c", "1", "db.shop"])?;
         ensure!(denied.code == 1 && denied.stderr.contains("denied by shop/"), "{denied:?}");
-        let without_group = hosts[0].weft(&["ping", "web"])?;
-        ensure!(without_group.stderr.contains("did you mean web.blog or web.shop?"), "{without_group:?}");
+        let without_namespace = hosts[0].weft(&["ping", "web"])?;
+        ensure!(
+            without_namespace.stderr.contains("did you mean web.blog or web.shop?"),
+            "{without_namespace:?}"
+        );
         Ok(())
     })
 }
@@ -247,7 +250,7 @@ fn a_host_with_reverse_path_filtering_still_answers() -> Result<()> {
         wait_finds(&container, "web", &[container.address()], SECOND)?;
         // Weft must not change the sysctl for `all` interfaces.
         strict("all")?;
-        follow_remedy(&host, &[], Code::Sysctl)?;
+        follow_remedy(&host, Code::Sysctl)?;
         wait_finds(&container, "web", &[container.address()], 2 * SECOND)?;
         strict("all")?;
         wait_problem(&host, Code::Sysctl)?;

@@ -147,7 +147,7 @@ fn every_option_works_or_says_what_to_change() -> Result<()> {
         for ((host, docker), setup) in hosts.iter().zip(&dockers).zip(SETUP) {
             docker.wait()?;
             install_commands(host, docker)?;
-            follow_remedy(host, &[], Code::DockerNetworkMissing)?;
+            follow_remedy(host, Code::DockerNetworkMissing)?;
             shell(host, &format!("set -e\n{setup}"))?;
         }
         wait_problem(&hosts[1], Code::DockerOptionIgnored)?;

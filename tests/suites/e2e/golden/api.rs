@@ -3,8 +3,8 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, from_value, json, to_value};
 use weft_api::{
-    Answer, ApiError, AttachmentState, Code, ConnectionState, Datapath, DialError, Direction, ErrorCode,
-    IpamState, Request, Response, SentPolicies, Settlement, Severity, Transport,
+    Answer, ApiError, AttachmentState, Code, ConnectionState, Datapath, DialError, Direction, DropReason,
+    ErrorCode, IpamState, Request, Response, SentPolicies, Settlement, Severity, Transport,
 };
 
 fn documents(name: &str) -> Result<Vec<Value>> {
@@ -104,6 +104,7 @@ fn golden_enum_values_keep_their_names() -> Result<()> {
             "datapath" => to_value(from_value::<Vec<Datapath>>(values)?),
             "dial-error" => to_value(from_value::<Vec<DialError>>(values)?),
             "direction" => to_value(from_value::<Vec<Direction>>(values)?),
+            "drop-reason" => to_value(from_value::<Vec<DropReason>>(values)?),
             "error-code" => to_value(from_value::<Vec<ErrorCode>>(values)?),
             "ipam-state" => to_value(from_value::<Vec<IpamState>>(values)?),
             "settlement" => to_value(from_value::<Vec<Settlement>>(values)?),

@@ -135,7 +135,7 @@ fn a_router_that_cannot_enter_a_container_says_how_to_give_it_a_route() -> Resul
         let web = site.attach(fabric, 0, "web")?;
         let _greeter = Greeter::start(site.outside.netns(), "outside")?;
         site.hosts[0].expect(&["egress", "web", &VIP.to_string()])?;
-        follow_remedy(&site.hosts[0], &[], Code::EgressWithoutRoute)?;
+        follow_remedy(&site.hosts[0], Code::EgressWithoutRoute)?;
         let server = SocketAddr::from((site.outside.address(), PORT));
         wait_greeting(site.container(web).netns(), server, |said| said.client == VIP).map(drop)
     })

@@ -21,7 +21,7 @@ fn masquerade_and_egress_survive_invalid_segments_and_count_them() -> Result<()>
         for to in [IpAddr::from(server), "2001:db8:1::3".parse()?] {
             stray::is_harmless(site.container(0).netns(), (to, 80).into(), outside, &listener)?;
         }
-        for reason in ["TCP reset for an invalid packet", "invalid packet that NAT cannot translate"] {
+        for reason in ["invalid-reset", "invalid-untranslated"] {
             host.wait_status(reason, SOON, |status| status["drops"][reason].as_u64() >= Some(2))?;
         }
         let closed = visit(outside, (host.addresses()[1], 9))?;

@@ -22,8 +22,8 @@ fn a_member_changes_nothing_and_names_the_admins() -> Result<()> {
         for command in [
             "token",
             "peer remove --force host1",
-            "policy apply --name more /root/policy.yaml",
-            "policy remove default",
+            "policy apply --namespace more /root/policy.yaml",
+            "policy remove --all",
             "publish 10.99.0.50:80 web:80",
             "egress web 10.99.0.51",
             "route 192.0.2.0/24 host2",
@@ -82,7 +82,7 @@ fn lose_the_admin(command: &str, repair: impl FnOnce(&Server<'_>, &Server<'_>) -
         })?;
         workload.check()?;
         admin.join(heir, "")?;
-        heir.weft("policy remove default")?;
+        heir.weft("policy remove --all")?;
         wait_arrives(&admin.attach("rebuilt")?, &workload.web)
     })
 }

@@ -16,7 +16,10 @@ const RESTORE_DISK: &str = "rm -rf /var/lib/weft; tar -C / -xf /root/disk.tar";
 fn check_lockout(admin: &Server<'_>, nickname: &str, stolen: &Container, ours: &Container) -> Result<()> {
     wait_arrives(stolen, ours)?;
     wait_arrives(ours, stolen)?;
-    admin.says(&format!("peer remove --force {nickname}"), 0, "locked it out")?;
+    let printed: serde_json::Value =
+        admin.weft(&format!("peer remove --force {nickname} -o json"))?.parse()?;
+    let removed = &printed["removed"][0];
+    ensure!(removed["nickname"] == nickname && removed["locked_out"] == true, "{printed}");
     deadline::pause(2 * SECOND);
     ensure!(!arrives(stolen, ours)?, "{nickname} still gets packets in");
     ensure!(!arrives(ours, stolen)?, "{nickname} still receives packets");

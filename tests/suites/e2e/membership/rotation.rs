@@ -27,7 +27,7 @@ fn a_retired_secret_changes_nothing_through_a_host_that_was_off() -> Result<()> 
         late.launch("")?;
         thief.launch("")?;
         thief.wait_peers(&["host2"])?;
-        thief.weft("policy remove default")?;
+        thief.weft("policy remove --all")?;
         thief.weft("egress stolen 10.99.0.66")?;
         wait_arrives(&stolen, &workload.web)?;
 

@@ -183,7 +183,7 @@ impl<'a> Site<'a> {
 
     /// Removes the policies, and waits until all cells arrive again.
     pub(super) fn remove(&self) -> Result<()> {
-        self.hosts[0].expect(&["policy", "remove"])?;
+        self.hosts[0].expect(&["policy", "remove", "--all"])?;
         self.check("the policies are removed", Expect::Everything, None)
     }
 

@@ -6,7 +6,11 @@ use super::*;
 
 /// Checks that a host allocates no address, and reports that `waiter` waits for `target`.
 fn waits(fabric: &Fabric, host: &Host, waiter: &str, target: &str) -> Result<()> {
-    let names_both = |line: &String| line.contains(&format!("peer forget {target}` on {waiter}"));
+    let advice = match host.name() == waiter {
+        true => format!("peer forget {target}`"),
+        false => format!("see the status of {waiter}"),
+    };
+    let names_both = |line: &String| line.contains(target) && line.contains(&advice);
     wait_problem(host, Code::NoQuorum)?;
     wait_problems(host, |lines| lines.iter().any(names_both))?;
     let early = fabric.container("early")?;

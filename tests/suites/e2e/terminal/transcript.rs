@@ -117,7 +117,7 @@ fn steady(text: &str) -> String {
             (r"\b[0-9a-f]{32}\b", "0123456789abcdef0123456789abcdef"),
             (r"\bnetns-\d{10}\b", "netns-4026532251"),
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
-            (r"(?m)^.*Dropped.* frames: not from a peer \d+\n", ""), // a probe that overtook its record
+            (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""), // a probe that overtook its record
             (r"\b\d+ frames\b", "3 frames"),
             (r"(:|-L )[3-6]\d{4}\b", "${1}40000"), // the other end of a connection
         ];

@@ -58,6 +58,7 @@ pub(crate) fn status() -> Status {
         via: None,
         links: vec!["8c1f0a3be27d9954".to_owned()],
         missing_links: Vec::new(),
+        problems: Vec::new(),
         relayed: vec![],
         gateway: false,
         path: vec![],
@@ -103,7 +104,7 @@ pub(crate) fn status() -> Status {
         ipam: Ipam {
             state: IpamState::Ready,
             reason: None,
-            range: Some("10.32.0.0/12".to_owned()),
+            range: Some("10.32.0.0/12".parse().unwrap()),
             owned: 524_288,
             used: 3,
             unowned: 0,
@@ -129,7 +130,7 @@ pub(crate) fn status() -> Status {
             netns: "/run/netns/c1".to_owned(),
             interface: "eth0".to_owned(),
             mac: "0a:58:0a:20:00:01".to_owned(),
-            addresses: vec!["10.32.0.1/12".to_owned()],
+            addresses: vec!["10.32.0.1/12".parse().unwrap()],
             state: AttachmentState::Ok,
             spoof_check: true,
             default_route: false,
@@ -141,11 +142,12 @@ pub(crate) fn status() -> Status {
         }],
         exposed: vec![],
         container_drops: Vec::new(),
-        drops: BTreeMap::from([("hop_limit".to_owned(), 2), ("no_route".to_owned(), 10)]),
+        drops: BTreeMap::from([(weft_api::DropReason::Oversized, 2), (weft_api::DropReason::NoPath, 10)]),
         bridge: "weft".to_owned(),
         problems: vec![],
+        starting: Vec::new(),
         bad_links: vec![],
-        dns: Some("169.254.32.53".to_owned()),
+        dns: Some("169.254.32.53".parse().unwrap()),
     }
 }
 
@@ -235,17 +237,17 @@ fn docker_containers_are_listed_by_their_service_names() {
 
 #[test]
 fn the_names_on_an_unreachable_host_are_marked() {
-    let mut peers = status().peers;
-    peers[0].datapath = Some(Datapath::Sleeve);
+    let peers = status().peers;
     let container = |peer: &Peer| Endpoint {
         mac: String::new(),
-        addresses: vec!["10.32.0.1".to_owned()],
+        addresses: vec!["10.32.0.1".parse().unwrap()],
         peer: peer.name.clone(),
         nickname: peer.nickname.clone(),
         names: vec!["web".to_owned()],
+        out_of_rotation: (!peer.reachable).then_some(weft_api::OutOfRotation::Unreachable),
     };
-    let text = names(&[container(&peers[0]), container(&peers[2])], &peers);
-    assert!(text.ends_with("host2\n  web    10.32.0.1  host6 (unreachable)\n"), "{text}");
+    let text = names(&[container(&peers[0]), container(&peers[2])]);
+    assert!(text.ends_with("host2  -\n  web    10.32.0.1  host6  unreachable\n"), "{text}");
 }
 
 #[test]
@@ -271,7 +273,7 @@ fn addresses_without_an_owner_and_duplicates_are_listed() {
     let mut status = status();
     status.ipam.unowned = 22;
     status.ipam.duplicates = vec![Duplicate {
-        address: "10.32.0.7".to_owned(),
+        address: "10.32.0.7".parse().unwrap(),
         winner: "host3".to_owned(),
         loser: "host1".to_owned(),
         settlement: weft_api::Settlement::Disconnected,

@@ -25,12 +25,11 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     let mut problems = Vec::from_iter(network.suspension_problems(now));
     let absent: Vec<&Record> = silent.iter().copied().chain(mesh.suspended()).collect();
     for dial in &dials {
-        match dial.peer.or_else(|| meant_peer(network, dial, &absent)) {
-            Some(peer) => dials_to.entry(peer).or_default().push(dial),
-            None if is_unanswered(dial) => problems.extend(target_problem(network, dial)),
-            None => {}
+        if let Some(peer) = dial.peer.or_else(|| meant_peer(network, dial, &absent)) {
+            dials_to.entry(peer).or_default().push(dial);
         }
     }
+    problems.extend(target_problems(network));
     let dials_to = |record: &Record| dials_to.get(&record.name).map_or(&[][..], Vec::as_slice);
     let is_awaited = |record: &Record| {
         let is_new = mesh.lost_since(record.name).is_none() && mesh.silent_for(record.name, now) < FIRST_DIAL;
@@ -57,6 +56,27 @@ pub(super) fn lines(network: &Network, electorate: Electorate, now: Instant) -> 
     }
     lines.extend(merge(problems).map(Finding::from));
     lines
+}
+
+/// Reports the targets at which no peer is known.
+pub(crate) fn target_problems(network: &Network) -> Vec<Problem> {
+    let mesh = &network.mesh;
+    let silent = mesh.records().filter(|record| !mesh.reaches(record.name));
+    let absent: Vec<&Record> = silent.chain(mesh.suspended()).collect();
+    let unknown = unanswered(network).filter(|dial| meant_peer(network, dial, &absent).is_none());
+    unknown.filter_map(|dial| target_problem(network, &dial)).collect()
+}
+
+/// Whether a target has not answered since the start.
+pub(crate) fn awaits_target(network: &Network) -> bool {
+    unanswered(network).next().is_some()
+}
+
+fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
+    network
+        .mesh
+        .connections()
+        .filter(|dial| dial.session.is_none() && dial.peer.is_none() && is_unanswered(dial))
 }
 
 /// Finds the unreachable peer at a target that has not answered since the start.

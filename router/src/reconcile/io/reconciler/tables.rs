@@ -74,7 +74,7 @@ pub(crate) fn disable_unguarded_vxlan(
     Some("its source filter needs nftables payload writes, which this kernel forbids in a user namespace")
 }
 
-/// Opens the ports whose rules are in effect, and records which policy sets the kernel enforces.
+/// Opens the ports whose rules are in effect, and records which applied policies the kernel enforces.
 pub(super) fn grant_permits(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &mut KernelStatus) {
     let (host, problems) = (&desired.local, &mut status.problems);
     if host.enforcement.permits().is_some() {

@@ -10,7 +10,7 @@ use prometheus_client::metrics::exemplar::Exemplar;
 use prometheus_client::registry::Registry;
 use weft_api::{CallTimes, Counter, Datapath, IpamState, Metrics, Published, Settlement, Status};
 
-use crate::status::counters::{counter, label_value, reason_label};
+use crate::status::counters::{counter, label_value};
 
 /// The `Content-Type` of the `/metrics` response.
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -96,9 +96,10 @@ fn families(snapshot: &Metrics) -> BTreeMap<&str, Vec<Counter>> {
     for counter in &snapshot.counters {
         families.entry(&counter.name).or_default().push(counter.clone());
     }
-    let drops = snapshot.status.drops.iter().chain(&snapshot.policy_drops).map(|(reason, value)| {
-        counter("dropped_frames", DROPS_HELP, &[("reason", &reason_label(reason))], *value)
-    });
+    let drops =
+        snapshot.status.drops.iter().chain(&snapshot.policy_drops).map(|(reason, value)| {
+            counter("dropped_frames", DROPS_HELP, &[("reason", reason.as_str())], *value)
+        });
     let failures = snapshot
         .cni
         .iter()
@@ -143,7 +144,7 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
     let addresses = &status.ipam;
     vec![
         ("info", "Version, nickname and site of the router; always 1", vec![(labels(router), 1.0)]),
-        ("ready", "1 if the bridge is set up and addresses can be allocated", plain(flag(status.ready))),
+        ("ready", "1 if the router can attach containers", plain(flag(status.ready))),
         ("encryption", "1 if a cluster secret is set", plain(flag(status.encryption))),
         ("problems", "The problems in `weft status`, by code and severity", problems(status)),
         ("connections", "Gossip connections and dial targets, by state", connections.collect()),
@@ -169,7 +170,7 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         (
             "ipam_range_addresses",
             "Addresses in the allocation range of the cluster",
-            plain(size(addresses.range.as_deref())),
+            plain(size(addresses.range)),
         ),
         ("ipam_free_addresses", "Unallocated addresses in the whole cluster", plain(number(addresses.free))),
         (
@@ -187,7 +188,7 @@ fn gauges(snapshot: &Metrics) -> Vec<(&'static str, &'static str, Vec<Sample>)> 
         ("attachments", "Network namespaces attached on this host, by state", attachments(status)),
         (
             "policy_lagging_hosts",
-            "Hosts whose kernels do not enforce this router's policy sets",
+            "Hosts whose kernels do not enforce this router's applied policies",
             plain(number(status.policies.lagging.len() as u64)),
         ),
         (
@@ -302,9 +303,8 @@ fn attachments(status: &Status) -> Vec<Sample> {
 }
 
 /// Returns the number of addresses in an IPAM range; 0 if there is no range.
-fn size(range: Option<&str>) -> f64 {
-    let net = range.and_then(|range| range.parse::<ipnet::Ipv4Net>().ok());
-    net.map_or(0.0, |net| f64::from(32 - net.prefix_len()).exp2())
+fn size(range: Option<ipnet::Ipv4Net>) -> f64 {
+    range.map_or(0.0, |net| f64::from(32 - net.prefix_len()).exp2())
 }
 
 fn labels<const N: usize>(labels: [(&str, String); N]) -> Vec<(String, String)> {

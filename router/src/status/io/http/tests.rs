@@ -26,7 +26,7 @@ fn sample() -> Metrics {
         "peers": [peer("host2", 210), peer("host3", 900), peer("host4", 300)],
         "ipam": {"state": "ready", "reason": null, "range": "10.32.0.0/12",
                  "owned": 524_288, "used": 3, "owners": []},
-        "attachments": [], "drops": {"no_route": 10}
+        "attachments": [], "drops": {"no-path": 10}
     });
     let frames = |direction: &str, value| weft_api::Counter {
         name: "frames".to_owned(),
@@ -38,7 +38,7 @@ fn sample() -> Metrics {
         status: serde_json::from_value(status).unwrap(),
         counters: vec![frames("in", 7), frames("out", 8)],
         detached: Vec::new(),
-        policy_drops: [("denied by \"web".to_owned(), 4)].into(),
+        policy_drops: [(weft_api::DropReason::PolicyDenied, 4)].into(),
         backends: Vec::new(),
         is_docker_plugin_up: Some(false),
         last_contact_ms: Some(1500),
@@ -92,8 +92,8 @@ async fn metrics_health_and_readiness_reflect_the_control_loop() {
         "weft_ipam_owned_addresses 524288.0",
         "weft_frames_total{direction=\"in\"} 7",
         "weft_frames_total{direction=\"out\"} 8",
-        "weft_dropped_frames_total{reason=\"no_route\"} 10",
-        "weft_dropped_frames_total{reason=\"denied-by-_web\"} 4",
+        "weft_dropped_frames_total{reason=\"no-path\"} 10",
+        "weft_dropped_frames_total{reason=\"policy-denied\"} 4",
         "weft_docker_plugin_up 0.0",
         "# EOF",
     ] {

@@ -1,4 +1,4 @@
-//! The cluster-wide policy sets that `weft policy apply` has published from any host.
+//! The cluster-wide policies that `weft policy apply` has published from any host.
 //!
 //! An entry that this router cannot read in full, such as one from a later version, is never used in part. The version
 //! before it stays in force. If there is none, the containers that the entry could select get no permit.
@@ -9,24 +9,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blake2::{Blake2s256, Digest as _};
-use weft_api::{ApiError, Code, DEFAULT_POLICY_SET, Problem, container_name};
+use weft_api::{ApiError, Code, Problem};
 use weft_gossip::schema::Read;
 use weft_gossip::{ClusterEntries, ClusterEntry, RecordEntry as _};
 use weft_policy::{Kind, Object, Objects, Pod, Policies, is_namespace, namespace_of};
 
-use super::entries::{PolicyHash, PolicySet};
+use super::entries::{AppliedPolicy, PolicyHash};
 use super::remote::{RemoteContainers, built_in_labels};
 use super::{LocalContainer, Workloads};
-use crate::containers::names::group;
+use crate::containers::names::namespace;
 
 /// The last readable version of each entry that is now unreadable, by ID. It is part of the saved state.
-pub(crate) type Fallbacks = BTreeMap<String, PolicySet>;
+pub(crate) type Fallbacks = BTreeMap<String, AppliedPolicy>;
 
 /// The policy entries, by ID.
 #[derive(Debug, Default)]
-pub(crate) struct PolicySets {
-    /// The versions in force, each in its gossiped form and as parsed objects.
-    in_force: BTreeMap<String, (PolicySet, Vec<Object>)>,
+pub(crate) struct AppliedPolicies {
+    /// The versions in force, each in its gossiped form and parsed.
+    in_force: BTreeMap<String, (AppliedPolicy, Object)>,
     /// Why the current version of an entry cannot be read.
     unreadable: BTreeMap<String, String>,
     /// Former policies without their rules, whose containers an unreadable entry could select.
@@ -36,8 +36,8 @@ pub(crate) struct PolicySets {
     pub(super) remote: RemoteContainers,
 }
 
-impl PolicySets {
-    /// Reads the sets from the saved cluster entries.
+impl AppliedPolicies {
+    /// Reads the policies from the saved cluster entries.
     pub(super) fn restore(
         fallbacks: Fallbacks,
         isolation: Option<&str>,
@@ -48,34 +48,37 @@ impl PolicySets {
             // Without its fallback, an unreadable entry closes all that it could select.
             Err(_) => Default::default(),
         };
-        let parsed = fallbacks.into_iter().filter_map(|(id, set)| {
-            let objects = readable(&id, &set).ok()?;
-            Some((id, (set, objects)))
+        let parsed = fallbacks.into_iter().filter_map(|(id, policy)| {
+            let object = readable(&id, &policy).ok()?;
+            Some((id, (policy, object)))
         });
-        let mut sets = Self { in_force: parsed.collect(), isolation, ..Self::default() };
-        sets.read(cluster_entries);
-        sets
+        let mut policies = Self { in_force: parsed.collect(), isolation, ..Self::default() };
+        policies.read(cluster_entries);
+        policies
     }
 
-    /// Reloads the sets from the cluster entries. Returns whether they have changed.
+    /// Reloads the policies from the cluster entries. Returns whether they have changed.
     pub(super) fn read(&mut self, cluster_entries: &ClusterEntries) -> bool {
-        let entries = || cluster_entries.of_kind(PolicySet::KIND).filter(|entry| !entry.is_tombstone());
+        let entries = || cluster_entries.of_kind(AppliedPolicy::KIND).filter(|entry| !entry.is_tombstone());
         let hash = hash(entries());
         if std::mem::replace(&mut self.hash, hash) == hash {
             return false;
         }
-        let isolated: Vec<Object> =
-            self.in_force.values().flat_map(|(_, objects)| objects).map(isolation).collect();
+        let isolated: Vec<Object> = self.in_force.values().map(|(_, object)| isolation(object)).collect();
         let mut before = std::mem::take(&mut self.in_force);
         self.unreadable.clear();
         for entry in entries() {
-            let id = entry.id::<PolicySet>().unwrap_or_default();
+            let id = entry.id::<AppliedPolicy>().unwrap_or_default();
             let mut version = before.remove(&id);
-            let error = match entry.read::<PolicySet>() {
-                Some((_, Read::Present(set))) if version.as_ref().is_some_and(|(old, _)| *old == set) => None,
-                Some((_, Read::Present(set))) => match readable(&id, &set) {
-                    Ok(objects) => {
-                        version = Some((set, objects));
+            let error = match entry.read::<AppliedPolicy>() {
+                Some((_, Read::Present(policy)))
+                    if version.as_ref().is_some_and(|(old, _)| *old == policy) =>
+                {
+                    None
+                }
+                Some((_, Read::Present(policy))) => match readable(&id, &policy) {
+                    Ok(object) => {
+                        version = Some((policy, object));
                         None
                     }
                     Err(error) => Some(error.message),
@@ -102,7 +105,7 @@ impl PolicySets {
         }
         kept.extend(isolated);
         let selection = |object: &Object| (object.namespace.clone(), object.spec.to_string());
-        let in_force = self.in_force.values().flat_map(|(_, objects)| objects);
+        let in_force = self.in_force.values().map(|(_, object)| object);
         let mut covered: BTreeSet<_> = in_force.map(|object| selection(&object.without_rules())).collect();
         kept.retain(|object| {
             self.unreadable.keys().any(|id| could_select(id, &object.namespace))
@@ -119,16 +122,16 @@ impl PolicySets {
 
     pub(super) fn fallbacks(&self) -> Fallbacks {
         let kept = self.unreadable.keys().filter_map(|id| self.in_force.get_key_value(id));
-        kept.map(|(id, (set, _))| (id.clone(), set.clone())).collect()
+        kept.map(|(id, (policy, _))| (id.clone(), policy.clone())).collect()
     }
 
-    /// Returns the hash by which routers compare their sets.
+    /// Returns the hash by which routers compare their policies.
     pub(super) fn hash(&self) -> PolicyHash {
         self.hash
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.are_readable() && self.in_force.values().all(|(_, objects)| objects.is_empty())
+        self.are_readable() && self.in_force.is_empty()
     }
 
     /// Whether the current version of every entry is in force.
@@ -136,9 +139,9 @@ impl PolicySets {
         self.unreadable.is_empty()
     }
 
-    /// Whether an entry of which no version is readable could select a container of this group.
-    pub(super) fn miss_policy_for(&self, group: Option<&str>) -> bool {
-        let own = namespace_of(group);
+    /// Whether an entry of which no version is readable could select a container of this namespace.
+    pub(super) fn miss_policy_for(&self, namespace: Option<&str>) -> bool {
+        let own = namespace_of(namespace);
         let mut missing = self.unreadable.keys().filter(|id| !self.in_force.contains_key(*id));
         missing.any(|id| could_select(id, own))
     }
@@ -172,8 +175,8 @@ impl PolicySets {
         all
     }
 
-    /// Appends the policies of all sets to the Kubernetes policies. Each local container gets a separate endpoint for
-    /// the sets' policies to select. Returns the index of the first of these endpoints; `None` if there are no sets.
+    /// Appends these policies to the Kubernetes policies. Each local container gets a separate endpoint for
+    /// them to select. Returns the index of the first of these endpoints; `None` if there are no policies.
     pub(super) fn add_to(
         &mut self,
         policies: &mut Policies,
@@ -186,7 +189,7 @@ impl PolicySets {
         }
         let mut objects = with_containers(self.enforced(), workloads, &mut self.remote);
         for (pod, container) in objects.pods.iter_mut().zip(&workloads.here) {
-            // Any host can apply a policy set, so sets must not override Kubernetes policies.
+            // Any admin can apply a policy, which must not override Kubernetes policies.
             if has_kubernetes && container.pod.is_some() {
                 *pod = Pod::unselectable(container.id.clone(), container.addresses.clone());
             }
@@ -200,34 +203,31 @@ impl PolicySets {
     /// Returns the policies in force, from the entries whose ID is wanted.
     fn objects(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Object> {
         let wanted = self.in_force.iter().filter(|(id, _)| is_wanted(id));
-        wanted.flat_map(|(_, (_, objects))| objects).cloned().collect()
+        wanted.map(|(_, (_, object))| object.clone()).collect()
     }
 
-    /// Returns the IDs of the entries of one set, readable or not.
-    pub(crate) fn ids(&self, set: &str) -> BTreeSet<String> {
-        self.in_force.keys().chain(self.unreadable.keys()).filter(|id| set_in(id) == set).cloned().collect()
+    /// Returns the current version of each policy by ID; `None` if it is unreadable.
+    pub(crate) fn current(&self) -> BTreeMap<String, Option<Object>> {
+        let mut all: BTreeMap<_, _> =
+            self.in_force.iter().map(|(id, (_, object))| (id.clone(), Some(object.clone()))).collect();
+        all.extend(self.unreadable.keys().map(|id| (id.clone(), None)));
+        all
     }
 
     /// Validates a change as a whole: the new value of each entry, or `None` for its deletion. Returns hints for the
     /// user.
     pub(crate) fn check(
         &self,
-        change: &BTreeMap<String, Option<PolicySet>>,
+        change: &BTreeMap<String, Option<AppliedPolicy>>,
         workloads: &Workloads<'_>,
     ) -> Result<Vec<String>, ApiError> {
         let mut new = Vec::new();
-        for (id, set) in change {
-            new.extend(set.as_ref().map(|set| objects(id, set)).transpose()?.into_iter().flatten());
+        for (id, policy) in change {
+            new.extend(policy.as_ref().map(|policy| parse(id, policy)).transpose()?);
         }
         if new.is_empty() {
-            let unknown =
-                change.keys().filter(|id| set_in(id) != DEFAULT_POLICY_SET && self.ids(id).is_empty());
-            let hint = |set| format!("policy set {set} does not exist; --policy removes a single policy");
-            return Ok(unknown.map(hint).collect());
+            return Ok(Vec::new());
         }
-        let kept: BTreeSet<String> = new.iter().map(Object::full_name).collect();
-        let old = self.objects(|id| change.contains_key(id));
-        let deleted = old.iter().map(Object::full_name).filter(|one| !kept.contains(one));
         let others = self.objects(|id| !change.contains_key(id));
         let all =
             with_containers([others, new.clone()].concat(), workloads, &mut RemoteContainers::default());
@@ -236,16 +236,7 @@ impl PolicySets {
         if let Some(problem) = alone.resolve().problems.first().or(together.too_large.first()) {
             return Err(ApiError::failed(problem.clone()));
         }
-        Ok(deleted.map(|one| format!("deleted policy {one}")).chain(alone.unmatched()).collect())
-    }
-
-    /// Returns the policies of a named set as they were applied, without the set's name in theirs.
-    pub(crate) fn applied(&self, set: &str) -> Result<Vec<Object>, ApiError> {
-        if set != DEFAULT_POLICY_SET && self.unreadable.contains_key(set) {
-            let text = format!("this host cannot read policy set {set}: apply or remove it as a whole");
-            return Err(ApiError::failed(text));
-        }
-        Ok(self.in_force.get(set).and_then(|(set, _)| serde_json::from_str(&set.0).ok()).unwrap_or_default())
+        Ok(alone.unmatched())
     }
 }
 
@@ -256,20 +247,10 @@ fn hash<'a>(entries: impl Iterator<Item = &'a ClusterEntry>) -> PolicyHash {
     u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
 }
 
-/// Returns the set to which the entry with this ID belongs.
-fn set_in(id: &str) -> &str {
-    id.split_once('/').map_or(id, |(set, _)| set)
-}
-
-/// Returns the only namespace in which the entry with this ID can have policies; `None` if it can be any.
-fn namespace_in(id: &str) -> Option<&str> {
-    let policy = id.strip_prefix(DEFAULT_POLICY_SET)?.strip_prefix('/')?;
-    Some(namespace_of(policy.split_once('/').map(|(namespace, _)| namespace)))
-}
-
-/// Whether the entry with this ID can have policies in this namespace.
+/// Whether the entry with this ID can select containers in this namespace. An ID without one, from a later version,
+/// stands for all.
 fn could_select(id: &str, namespace: &str) -> bool {
-    namespace_in(id).is_none_or(|only| only == namespace)
+    id.split_once('/').is_none_or(|(own, _)| namespace_of(Some(own)) == namespace)
 }
 
 /// Returns a policy without its rules, under a name that says so.
@@ -289,39 +270,30 @@ fn with_containers(
 }
 
 pub(super) fn pod(LocalContainer { id, names, labels, addresses, .. }: &LocalContainer) -> Pod {
-    Pod::container(id.clone(), group(names), built_in_labels(Some(id), names), labels, addresses.clone())
+    Pod::container(id.clone(), namespace(names), built_in_labels(Some(id), names), labels, addresses.clone())
 }
 
-/// Parses the policies of an entry, and checks that this version knows all their fields.
-fn readable(id: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
-    let objects = objects(id, set)?;
-    let problems = Objects::of_containers(Vec::new(), objects.clone()).resolve().problems;
-    problems.into_iter().next().map_or(Ok(objects), |problem| Err(ApiError::failed(problem)))
+/// Parses the policy of an entry, and checks that this version knows all its fields.
+fn readable(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
+    let object = parse(id, policy)?;
+    let problems = Objects::of_containers(Vec::new(), vec![object.clone()]).resolve().problems;
+    problems.into_iter().next().map_or(Ok(object), |problem| Err(ApiError::failed(problem)))
 }
 
-/// Parses the policies of an entry. Their names are prefixed with the set's name, so that two sets cannot collide.
-fn objects(id: &str, set: &PolicySet) -> Result<Vec<Object>, ApiError> {
-    let name = set_in(id);
-    if container_name(name).as_deref() != Some(name) {
-        return Err(ApiError::usage(format!("'{name:.80}' is not a valid policy set name")));
+/// Parses the policy of an entry, and checks that it is the one that the ID names.
+fn parse(id: &str, policy: &AppliedPolicy) -> Result<Object, ApiError> {
+    let mut object: Object =
+        serde_json::from_str(&policy.0).map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
+    if object.kind != Kind::NetworkPolicy
+        || !(object.namespace.is_empty() || is_namespace(&object.namespace))
+        || object.name.contains(['/', ':'])
+    {
+        let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must not contain '/' or ':'";
+        return Err(ApiError::failed(format!("{}: {text}", object.name)));
     }
-    let mut objects: Vec<Object> =
-        serde_json::from_str(&set.0).map_err(|error| ApiError::usage(format!("{id}: {error}")))?;
-    for object in &mut objects {
-        if object.kind != Kind::NetworkPolicy
-            || !(object.namespace.is_empty() || is_namespace(&object.namespace))
-            || object.name.contains(['/', ':'])
-        {
-            let text = "only a NetworkPolicy in a valid namespace can be applied, and its name must not contain '/' or ':'";
-            return Err(ApiError::failed(format!("{}: {text}", object.name)));
-        }
-        if id != name && id != PolicySet::id_of(&object.namespace, &object.name) {
-            return Err(ApiError::failed(format!("{id} holds another policy, {}", object.full_name())));
-        }
-        object.namespace = namespace_of(Some(&object.namespace)).to_owned();
-        if name != DEFAULT_POLICY_SET {
-            object.name = format!("{name}:{}", object.name);
-        }
+    if id != AppliedPolicy::id_of(&object.namespace, &object.name) {
+        return Err(ApiError::failed(format!("{id} holds another policy, {}", object.full_name())));
     }
-    Ok(objects)
+    object.namespace = namespace_of(Some(&object.namespace)).to_owned();
+    Ok(object)
 }

@@ -1,0 +1,145 @@
+//! Gossips the codes of this host's problems, so that every host shows the health of the cluster.
+//!
+//! A record leaves out what its router sees of other hosts, such as an unreachable peer, a missing admin or a VIP
+//! without a backend. Each router sees that for itself, and one dead host would otherwise change every record.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weft_api::{Code, Finding, Installation, Problem, Severity};
+use weft_gossip::{CatchUp, Mesh};
+use weft_ipam::IpamState;
+
+use super::Overview;
+use crate::containers::docker_dns;
+use crate::entries;
+use crate::peers::entries::HostProblems;
+use crate::peers::network::doctor;
+
+/// The shortest time between two checks. A router that has no other event wakes up after twice as long.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two costly checks, whose work grows with the cluster.
+const COSTLY_INTERVAL: Duration = Duration::from_secs(4);
+/// How long the costly checks go on after a change. A new target fails only after some dials.
+const SETTLING_TIME: Duration = Duration::from_secs(40);
+/// How long a router is expected to have the problems of a newcomer.
+const JOINING_TIME: Duration = Duration::from_secs(10);
+
+type Codes = BTreeSet<(Code, Severity)>;
+
+/// Decides when to check this host.
+pub(crate) struct Reporter {
+    next_check: Instant,
+    next_costly_check: Instant,
+    last_change: Instant,
+    /// The result of the last costly check.
+    costly: Codes,
+    has_started: bool,
+    start: Instant,
+    /// Whether the record has the problems of a newcomer, whose end the peers should see at once.
+    is_joining: bool,
+}
+
+impl Reporter {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            next_check: now,
+            next_costly_check: now,
+            last_change: now,
+            costly: Codes::new(),
+            has_started: false,
+            start: now,
+            is_joining: false,
+        }
+    }
+
+    /// Notes a change of peers, targets, cluster entries or containers.
+    pub(crate) fn inputs_changed(&mut self, now: Instant) {
+        self.last_change = now;
+    }
+
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        !self.has_started || self.is_joining || self.next_check <= now
+    }
+
+    /// Returns the entry for our record; `None` while the router is starting.
+    pub(crate) fn check(&mut self, overview: &Overview<'_>) -> Option<HostProblems> {
+        let now = overview.now;
+        self.next_check = now + INTERVAL;
+        if !self.has_started && overview.is_starting() {
+            return None;
+        }
+        self.has_started = true;
+        if self.next_costly_check <= now.min(self.last_change + SETTLING_TIME) {
+            self.next_costly_check = now + COSTLY_INTERVAL;
+            self.costly = codes(overview.costly_problems().iter());
+        }
+        let mut all = codes(overview.reported_findings().iter().filter_map(Finding::problem));
+        all.extend(&self.costly);
+        // This one says only that no peer is reachable.
+        all.retain(|(code, _)| *code != Code::PoliciesStale);
+        self.is_joining = now < self.start + JOINING_TIME
+            && all.iter().any(|(code, _)| code.makes_unready() || *code == Code::AuthorizationPending);
+        let with = |wanted| {
+            all.iter().filter(|(_, severity)| *severity == wanted).map(|(code, _)| code.to_string()).collect()
+        };
+        Some(HostProblems { errors: with(Severity::Error), warnings: with(Severity::Warning) })
+    }
+
+    /// Returns the latest time for the next check; `None` without a peer to tell.
+    pub(crate) fn poll_timeout(&self, mesh: &Mesh) -> Option<Instant> {
+        mesh.records().next().map(|_| self.next_check + INTERVAL)
+    }
+}
+
+fn codes<'a>(problems: impl Iterator<Item = &'a Problem>) -> Codes {
+    problems.map(|problem| (problem.code, problem.severity)).collect()
+}
+
+impl Overview<'_> {
+    /// Returns the nicknames of the hosts whose problems are not known yet.
+    pub(super) fn starting_hosts(&self) -> Vec<String> {
+        let mesh = &self.network.mesh;
+        let this = (self.is_starting() || self.awaits_peers()).then_some(&self.settings.nickname);
+        let reachable = mesh.records().filter(|record| mesh.reaches(record.name));
+        let peers = reachable.filter(|record| !record.entries.contains::<HostProblems>(&()));
+        this.into_iter().chain(peers.map(|record| &record.nickname)).cloned().collect()
+    }
+
+    fn is_starting(&self) -> bool {
+        self.updates.status().is_none()
+            || self.network.is_catching_up()
+            || self.docker.is_awaited(self.containers, self.now)
+    }
+
+    /// Whether this router has a sign of peers, but has heard none since it started.
+    fn awaits_peers(&self) -> bool {
+        let mesh = &self.network.mesh;
+        mesh.startup().catch_up != CatchUp::Done
+            && (mesh.records().next().is_some()
+                || doctor::awaits_target(self.network)
+                || self.allocator.is_some_and(|allocator| !self.silent_owners(allocator).is_empty()))
+    }
+
+    fn reported_findings(&self) -> Vec<Finding> {
+        let mut findings = self.prerequisites();
+        // A missing ring is a problem of this host, but a full range is one of all.
+        let lacks_ring =
+            self.allocator.is_some_and(|allocator| matches!(allocator.state(), IpamState::Waiting(_)));
+        findings.extend(lacks_ring.then(|| self.ipam_line()));
+        self.add_host_findings(&mut findings, lacks_ring);
+        findings
+    }
+
+    /// Returns the problems of this host that only a look at the cluster finds.
+    fn costly_problems(&self) -> Vec<Problem> {
+        let mut problems = docker_dns::problems(self.names, self.settings.me);
+        problems.extend(self.network.shared_macs());
+        problems.extend(entries::unreadable_cluster_entries(self.network));
+        // All routers of a DaemonSet have the same targets.
+        if !matches!(self.settings.host.installation, Installation::DaemonSet { .. }) {
+            problems.extend(doctor::target_problems(self.network));
+        }
+        problems
+    }
+}
