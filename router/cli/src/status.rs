@@ -56,8 +56,8 @@ pub(super) fn wait(
     limit: Timeout,
 ) -> Result<ExitCode, CliError> {
     let deadline = clock::now() + Duration::from_millis(limit.as_millis());
-    let client = context.client.clone().within(COUNTERS_TIMEOUT);
     loop {
+        let client = context.client.clone().within(COUNTERS_TIMEOUT);
         let answer = client.call(&Request::Status).map_err(CliError::from).and_then(read);
         let is_late = deadline <= clock::now();
         match answer {
