@@ -85,8 +85,7 @@ pub(super) fn peers(status: &Status) -> String {
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
     peers.sort_by_key(|peer| (std::cmp::Reverse(worst(peer)), &peer.nickname));
-    let mut table =
-        Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION", "PROBLEMS"]);
+    let mut table = Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
     for peer in &peers {
         table.row([
             peer.nickname.clone(),
@@ -97,16 +96,16 @@ pub(super) fn peers(status: &Status) -> String {
             or_nothing(peer.hops),
             or_nothing(peer.via.as_ref().map(nickname)),
             or_nothing(peer.version.as_ref()),
-            Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str())).join(" "),
         ]);
     }
-    if peers.iter().all(|peer| peer.problems.is_empty()) {
-        table.hide(&["PROBLEMS"]);
-    }
+    let problems = peers.iter().filter(|peer| !peer.problems.is_empty()).map(|peer| {
+        let codes = Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str()));
+        (peer.nickname.clone(), format!("reports {}", codes.join(", ")))
+    });
     let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
     table.render(&["HOPS"])
-        + &notes(held.map(|peer| (peer.nickname.clone(), silent.to_owned())))
+        + &notes(problems.chain(held.map(|peer| (peer.nickname.clone(), silent.to_owned()))))
         + &remote_sites(&peers, &status.peer.site, &nickname)
 }
 
