@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::host::settle;
+use weft_tests::policies::file::{WEB, apply};
 use weft_tests::{Host, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -27,6 +28,7 @@ fn each_decision_is_logged_once_with_its_fields() -> Result<()> {
         settle(&mut hosts)?;
         let [other, host] = &mut hosts;
         let name = other.peer_name()?;
+        apply(fabric, host, WEB)?;
         let mut web = fabric.container("web")?;
         let mut older = fabric.container("older")?;
         host.attach_with(&mut web, &["--name", "web"])?;

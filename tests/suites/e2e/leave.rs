@@ -95,7 +95,8 @@ fn the_address_of_a_peer_that_left_is_no_problem_and_leads_to_its_successor() ->
         let has_left = |status: &serde_json::Value| peer(status, "host3").is_none();
         hosts[0].wait_status("host3 has left", Duration::from_secs(10), has_left)?;
         hosts[0].terminate()?;
-        hosts[0].launch(&[])?;
+        let [second, third] = [1, 2].map(|at| hosts[at].address().to_string());
+        hosts[0].launch(&[&second, &third])?;
         hosts[0].wait_reaches(&["host2"], Duration::from_secs(30))?;
         deadline::pause(WATCHED);
         for host in &hosts[..2] {

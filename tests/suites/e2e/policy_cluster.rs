@@ -290,7 +290,7 @@ fn an_export_changes_nothing_in_its_cluster_and_restores_the_policies_in_a_new_o
         apply(fabric, &hosts[0], WEB)?;
         apply(fabric, &hosts[0], &WEB.replace("metadata: {", "metadata: {namespace: shop, "))?;
         ensure!(!restores(&hosts[0])? && restores(&hosts[1])?);
-        wait_policies(&hosts[1], &["web", "shop/web"])?;
+        wait_policies(&hosts[1], &["shop/web", "web"])?;
         ensure!(hosts[0].status()?["policies"]["hash"] == hosts[1].status()?["policies"]["hash"]);
 
         for line in [

@@ -125,7 +125,8 @@ fn a_status_of_a_later_version_is_read_whichever_value_or_field_is_new() -> Resu
     let status = &mut later["done"]["body"];
     for (pointer, value) in nodes(&golden["done"]["body"]) {
         let node = status.pointer_mut(&pointer).context("it was listed")?;
-        if value.as_str().is_some_and(|text| text.parse::<std::net::IpAddr>().is_err()) {
+        let before_prefix = value.as_str().and_then(|text| text.split('/').next());
+        if before_prefix.is_some_and(|text| text.parse::<std::net::IpAddr>().is_err()) {
             *node = json!("later");
         } else if value.is_object() && pointer != "/drops" {
             node["later"] = json!("later");

@@ -63,8 +63,10 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
         let is_near = |said: &Greeting| said.server.ends_with(owner.name());
         ensure!(wait_greeting(site.outside.netns(), INGRESS, is_near)?.client == site.outside.address());
         let listed: Value = serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
-        let first =
-            json!({"address": VIP, "port": 443, "protocol": "tcp", "to": "web:8443", "host": owner.name()});
+        let first = json!({
+            "address": VIP, "port": 443, "protocol": "tcp", "to": "web:8443", "host": owner.name(),
+            "serving": 3, "out_of_rotation": [],
+        });
         ensure!(listed["published"][0] == first, "{listed:#}");
         let status = site.hosts[0].expect(&["status"])?;
         ensure!(
