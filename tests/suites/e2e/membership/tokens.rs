@@ -23,7 +23,7 @@ fn an_expired_used_or_revoked_token_and_a_wrong_clock_are_named_and_change_nothi
 
         for (token, clock, reason) in [
             (&*expired, "+0", "the token expired"),
-            // The peers judge by their own clocks.
+            // The peers go by their own clocks.
             (&expired, "-2m", "the token expired"),
             (&used, "+0", "already used by host2"),
             (revoked["token"].as_str().context("no token")?, "+0", "the token was revoked"),
