@@ -23,7 +23,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_nftables::builder::{self, IpVersion, goto, rule};
-use weft_nftables::{Chain, Expression, Key, Meta, Rule, Set, Table};
+use weft_nftables::field::{IIFNAME, META_MARK, OIFNAME, concat};
+use weft_nftables::{Chain, Expression, Key, Rule, Set, Table};
 use weft_problem::DropReason;
 
 /// The common prefix of the chains that count by container.
@@ -85,8 +86,8 @@ impl Blame {
 
     fn rules(self) -> Vec<Rule> {
         let mut rules = match self {
-            Self::InputPort => vec![count(Expression::Meta(Meta::InterfaceIn), 16, PORTS)],
-            Self::OutputPort => vec![count(Expression::Meta(Meta::InterfaceOut), 16, PORTS)],
+            Self::InputPort => vec![count(IIFNAME, PORTS)],
+            Self::OutputPort => vec![count(OIFNAME, PORTS)],
             Self::Source => IpVersion::ALL.map(|ip| count_by_address(ip, ip.source())).into(),
             Self::Destination => IpVersion::ALL.map(|ip| count_by_address(ip, ip.destination())).into(),
         };
@@ -114,13 +115,13 @@ pub(crate) fn count_and_mark(why: &str) -> Vec<Expression> {
 /// Returns the rule that counts a marked packet for the container whose address `load` yields.
 pub(crate) fn count_by_address(ip: IpVersion, load: Expression) -> Rule {
     ip.restrict(match ip {
-        IpVersion::V4 => count(load, 4, ADDRESSES4),
-        IpVersion::V6 => count(load, 16, ADDRESSES6),
+        IpVersion::V4 => count(load, ADDRESSES4),
+        IpVersion::V6 => count(load, ADDRESSES6),
     })
 }
 
-fn count(load: Expression, bytes: u32, (set, _): (&str, Key)) -> Rule {
-    rule("count by container", vec![load, Expression::ConcatMark(bytes), Expression::CountIn(set.to_owned())])
+fn count(load: Expression, (set, _): (&str, Key)) -> Rule {
+    rule("count by container", concat([load, META_MARK], Expression::CountIn(set.to_owned())))
 }
 
 /// Adds the chains and sets of this module that the rules of `table` refer to.

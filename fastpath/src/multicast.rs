@@ -7,16 +7,14 @@ pub mod io;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use weft_nftables::ether_type::{IPV4, IPV6};
+use weft_nftables::protocol::{ICMPV6, IGMP};
+
 use crate::MacAddr;
 use crate::checksum::checksum;
 
-/// EtherTypes.
-const IPV4: u16 = 0x0800;
-const IPV6: u16 = 0x86dd;
-/// IP protocol numbers.
-pub(crate) const IGMP: u8 = 2;
+/// The protocol number of the IPv6 header for hop-by-hop options.
 const HOP_BY_HOP: u8 = 0;
-const ICMPV6: u8 = 58;
 
 /// The types of IGMP messages (RFC 3376, section 4).
 pub(crate) const IGMP_QUERY: u8 = 0x11;

@@ -52,10 +52,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use weft_nftables::builder::{is, network, take};
-use weft_nftables::{
-    Base, Chain, Element, Expression, Family, Header, Key, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::builder::{inside, outside};
+use weft_nftables::ether_type::{ARP, IPV4};
+use weft_nftables::field::{ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat};
+use weft_nftables::{Base, Chain, Element, Expression, Family, Key, Rule, Set, Table, TableChange, TableId};
 
 use crate::MacAddr;
 use crate::link::fdb::{Remote, RemoteId};
@@ -67,15 +67,6 @@ use crate::vxlan::probe_addresses;
 const INGRESS: u32 = 0;
 const EGRESS: u32 = 1;
 
-const IPV4: [u8; 2] = [0x08, 0x00];
-const ARP: [u8; 2] = [0x08, 0x06];
-/// The offsets of the destination, the source and the EtherType in the Ethernet header.
-const TO: u32 = 0;
-const FROM: u32 = 6;
-const TYPE: u32 = 12;
-/// The offsets of the source and destination addresses in the IPv4 header.
-const SOURCE: u32 = 12;
-const DESTINATION: u32 = 16;
 
 const NEXT: &str = "next";
 const NEIGHBOURS: &str = "neighbours";
@@ -180,58 +171,38 @@ impl NativeRouting {
     }
 
     fn leave(&self, Redirects { nic: (nic, own), .. }: Redirects) -> Rule {
-        let next = vec![
-            take(Header::Network, DESTINATION, 4),
-            Expression::ConcatPayload { at: 4, header: Header::Link, offset: TO, length: 6 },
-            Expression::MapLookup(NEXT.to_owned()),
-            write(Header::Link, TO, 6),
-        ];
-        let from = put(Header::Link, FROM, &own.octets());
-        let is_ipv4 = vec![take(Header::Link, TYPE, 2), Expression::Is(IPV4.to_vec())];
-        rule("to a neighbour", [is_ipv4, self.within(SOURCE, true), next, from, send(nic)])
+        let from_container = [ETHER_TYPE.is(IPV4), inside(IP_SADDR, self.range.into())].concat();
+        let next = concat([IP_DADDR, ETHER_DADDR], Expression::MapLookup(NEXT.to_owned()));
+        let from_us = ETHER_SADDR.set(own.octets());
+        rule("to a neighbour", [from_container, next, vec![ETHER_DADDR.store()], from_us, send(nic)])
     }
 
+    /// Returns the rules for the NIC. They match the EtherType only once, so `nft` prints their IP addresses as
+    /// integers. It would refuse to copy an IP address into a MAC address.
     fn arrive(&self, Redirects { nic: (nic, own), capture }: Redirects) -> Vec<Rule> {
-        let [first, last] = probe_addresses(self.range).map(|address| address.octets());
-        let between = |from: [u8; 4], to: [u8; 4]| {
-            vec![network(SOURCE, 4), is(&from), network(DESTINATION, 4), is(&to)]
-        };
+        let [first, last] = probe_addresses(self.range);
+        let between = |from: Ipv4Addr, to: Ipv4Addr| [IP_SADDR.is(from), IP_DADDR.is(to)].concat();
         let stays = || vec![Expression::Accept];
-        let no_ipv4 = vec![take(Header::Link, TYPE, 2), Expression::IsNot(IPV4.to_vec())];
-        let stranger = vec![take(Header::Link, FROM, 6), Expression::NotIn(NEIGHBOURS.to_owned())];
         // Swapping the source and destination addresses leaves the IPv4 and UDP checksums valid.
-        let swap = put(Header::Network, SOURCE, &[last, first].concat());
-        let back = vec![take(Header::Link, FROM, 6), write(Header::Link, TO, 6)];
+        let swap = [IP_SADDR.set(last), IP_DADDR.set(first)].concat();
+        let back = [vec![ETHER_SADDR, ETHER_DADDR.store()], ETHER_SADDR.set(own.octets())].concat();
         // Rewrite the EtherType of a probe reply to ARP, because the router's probe socket receives only ARP frames.
-        let to_router = [put(Header::Link, TO, &self.device.octets()), put(Header::Link, TYPE, &ARP)];
+        let to_router = [ETHER_DADDR.set(self.device.octets()), ETHER_TYPE.set(ARP)];
         // Rebuild both container MAC addresses: write the two `0a:58` prefixes at once, then copy the matching IPv4
         // address after each prefix.
-        let prefixes = [&MacAddr::CONTAINER_PREFIX[..], &[0; 4], &MacAddr::CONTAINER_PREFIX].concat();
+        let [high, low] = MacAddr::CONTAINER_PREFIX;
         let macs = [
-            put(Header::Link, TO, &prefixes),
-            vec![network(DESTINATION, 4), write(Header::Link, TO + 2, 4)],
-            vec![network(SOURCE, 4), write(Header::Link, FROM + 2, 4)],
+            ETHER_ADDRESSES.first(8).set([high, low, 0, 0, 0, 0, high, low]),
+            vec![IP_DADDR, ETHER_DADDR.last(4).store()],
+            vec![IP_SADDR, ETHER_SADDR.last(4).store()],
         ];
         vec![
-            rule("not for a container", [self.within(DESTINATION, false), stays()]),
-            rule("not IPv4", [no_ipv4, stays()]),
-            rule("not from a neighbour", [stranger, stays()]),
-            rule(
-                "reflect a probe",
-                [between(first, last), swap, back, put(Header::Link, FROM, &own.octets()), send(nic)],
-            ),
+            rule("not for a container", [outside(IP_DADDR, self.range.into()), stays()]),
+            rule("not IPv4", [ETHER_TYPE.is_not(IPV4), stays()]),
+            rule("not from a neighbour", [ETHER_SADDR.not_within(NEIGHBOURS), stays()]),
+            rule("reflect a probe", [between(first, last), swap, back, send(nic)]),
             rule("probe reply", [between(last, first), to_router.concat(), send(capture)]),
-            rule("for a container", [self.within(SOURCE, true), macs.concat(), send(capture)]),
-        ]
-    }
-
-    /// Matches if the address at `offset` is inside the range or, if `inside` is false, outside it.
-    fn within(&self, offset: u32, inside: bool) -> Vec<Expression> {
-        let network = self.range.network().octets().to_vec();
-        vec![
-            take(Header::Network, offset, 4),
-            Expression::Masked(self.range.netmask().octets().to_vec()),
-            if inside { Expression::Is(network) } else { Expression::IsNot(network) },
+            rule("for a container", [inside(IP_SADDR, self.range.into()), macs.concat(), send(capture)]),
         ]
     }
 }
@@ -260,17 +231,7 @@ fn rule<const N: usize>(comment: &str, parts: [Vec<Expression>; N]) -> Rule {
     Rule { expressions: parts.concat().into(), comment: comment.into() }
 }
 
-fn write(header: Header, offset: u32, length: u32) -> Expression {
-    Expression::Write { header, offset, length }
-}
-
-/// Writes these bytes into the packet.
-fn put(header: Header, offset: u32, bytes: &[u8]) -> Vec<Expression> {
-    let length = u32::try_from(bytes.len()).expect("two addresses at most");
-    vec![Expression::Value(bytes.to_vec()), write(header, offset, length)]
-}
-
 /// Forwards the packet to the interface with this ifindex (`fwd to`).
 fn send(index: u32) -> Vec<Expression> {
-    vec![Expression::Value(index.to_ne_bytes().to_vec()), Expression::Fwd]
+    vec![IP_DADDR, Expression::Ifindex(index), Expression::Fwd]
 }

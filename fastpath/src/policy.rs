@@ -61,11 +61,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, rule, take};
-use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table, TableChange, TableId,
-    state,
-};
+use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, rule};
+use weft_nftables::field::{TH_DPORT, TH_SPORT};
+use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state};
 use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
@@ -536,7 +534,7 @@ impl End {
 
     /// Returns the expression that loads this end's port from a packet sent by `sender`.
     fn port(self, sender: Self) -> Expression {
-        take(Header::Transport, if self == sender { 0 } else { 2 }, 2)
+        if self == sender { TH_SPORT } else { TH_DPORT }
     }
 }
 

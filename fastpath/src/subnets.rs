@@ -40,12 +40,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, goto, inside, is, is_dnat, link, octets, outside, rule, within,
-};
-use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
-};
+use weft_nftables::builder::{Hook, IpVersion, accept, goto, inside, is, is_dnat, is_ethernet, octets, outside, rule, within};
+use weft_nftables::field::ETHER_SADDR;
+use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
@@ -127,7 +124,7 @@ impl SubnetRoutes {
         for (mac, number) in numbers.iter().filter(|(_, number)| **number < Self::SYMMETRIC) {
             arrival.push(rule(
                 "from an announcer",
-                [vec![link(6, 6), is(&mac.octets())], set_label(*number)].concat(),
+                [is_ethernet(), ETHER_SADDR.is(mac.octets()), set_label(*number)].concat(),
             ));
             back.push(accept(
                 "to that announcer",

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::table::{Base, Chain, CtKey, Expression, Header, Key, Meta, Rule};
+use crate::field::{
+    Field, ICMP_TYPE, IP_DADDR, IP_SADDR, IP_TTL, IP6_DADDR, IP6_HOPLIMIT, IP6_SADDR, META_L4PROTO, TH_DPORT,
+};
+use crate::table::{Base, Chain, CtKey, Expression, Key, Meta, Rule};
 use crate::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
 
 /// A netfilter hook (`enum nf_inet_hooks`). The IP and bridge families use the same numbers.
@@ -72,19 +75,24 @@ impl IpVersion {
     }
 
     /// Loads the source address.
-    pub fn source(self) -> Expression {
-        network(self.destination_offset() - self.length(), self.length())
+    pub fn source(self) -> Field {
+        if self == Self::V4 { IP_SADDR } else { IP6_SADDR }
     }
 
     /// Loads the destination address.
-    pub fn destination(self) -> Expression {
-        network(self.destination_offset(), self.length())
+    pub fn destination(self) -> Field {
+        if self == Self::V4 { IP_DADDR } else { IP6_DADDR }
+    }
+
+    /// Loads the TTL or the hop limit.
+    pub fn ttl(self) -> Field {
+        if self == Self::V4 { IP_TTL } else { IP6_HOPLIMIT }
     }
 
     /// Loads the destination address after an address that is already loaded, forming a concatenated set key.
     pub fn with_destination(self) -> Expression {
-        let (offset, length) = (self.destination_offset(), self.length());
-        Expression::ConcatPayload { at: length, header: Header::Network, offset, length }
+        let (header, offset, length) = self.destination().position();
+        Expression::ConcatPayload { at: length, header, offset, length }
     }
 
     /// Returns the key type of an address set.
@@ -104,10 +112,6 @@ impl IpVersion {
 
     pub(crate) fn family(self) -> u8 {
         if self == Self::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
-    }
-
-    pub(crate) fn destination_offset(self) -> u32 {
-        if self == Self::V4 { 16 } else { 24 }
     }
 
     /// The length of an address in bytes.
@@ -141,29 +145,24 @@ pub fn goto(chain: &str) -> Expression {
     Expression::Goto(chain.to_owned())
 }
 
-/// Loads `length` bytes at `offset` in a header.
-pub fn take(header: Header, offset: u32, length: u32) -> Expression {
-    Expression::Payload { header, offset, length }
-}
-
-/// Loads bytes of the Ethernet header.
-pub fn link(offset: u32, length: u32) -> Expression {
-    take(Header::Link, offset, length)
-}
-
-/// Loads bytes of the IP header or the ARP packet.
-pub fn network(offset: u32, length: u32) -> Expression {
-    take(Header::Network, offset, length)
-}
-
 /// Loads the TCP, UDP or SCTP destination port.
-pub fn destination_port() -> Expression {
-    take(Header::Transport, 2, 2)
+pub fn destination_port() -> Field {
+    TH_DPORT
 }
 
 /// Matches packets with this IP protocol number.
 pub fn is_protocol(number: u8) -> Vec<Expression> {
-    vec![Expression::Meta(Meta::Protocol), is(&[number])]
+    META_L4PROTO.is(number)
+}
+
+/// Matches the ICMP, ICMPv6 or IGMP messages of one type.
+pub fn is_message(protocol: u8, kind: u8) -> Vec<Expression> {
+    [is_protocol(protocol), ICMP_TYPE.is(kind)].concat()
+}
+
+/// Matches packets from an Ethernet interface. In the IP families, it must precede a field of the Ethernet header.
+pub fn is_ethernet() -> Vec<Expression> {
+    Expression::Meta(Meta::LinkType).is(libc::ARPHRD_ETHER.to_ne_bytes())
 }
 
 /// Matches packets of connections whose destination has been translated (`ct status dnat`).

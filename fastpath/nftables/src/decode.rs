@@ -75,6 +75,7 @@ pub(crate) fn set(message: &[u8], table: &str) -> Option<(String, Set)> {
     let known =
         single.into_iter().chain(pairs).chain([Key::Ipv4Mac, Key::InterfaceMacIpv4, Key::InterfaceMark]);
     let known = known.chain(IpVersion::ALL.map(Key::Connection)).chain(IpVersion::ALL.map(Key::AddressMark));
+    let known = known.chain([Key::NdpTarget, Key::InterfaceNdpTarget, Key::InterfaceNdpMac]);
     let is = |candidate: &Key| {
         key(*candidate).is_some_and(|(kind, length, _)| found == (Some(kind), Some(length)))
     };
@@ -155,6 +156,7 @@ fn expression(part: &[u8]) -> Expression {
         "payload" => payload(data).or_else(|| write(data)),
         "fwd" => (number(data, NFTA_FWD_SREG_DEV) == Some(NFT_REG_1) && attributes(data).count() == 1)
             .then_some(Expression::Fwd),
+        "hash" => ifindex(data),
         "fib" => address_kind(data),
         "nat" => nat::decode(data),
         "ct" => ct(data).or_else(|| ct_source(data)),
@@ -183,6 +185,8 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::GroupOut,
         Meta::Family,
         Meta::Protocol,
+        Meta::EtherType,
+        Meta::LinkType,
         Meta::Mark,
         Meta::Length,
     ];
@@ -197,6 +201,11 @@ fn set_mark(data: &[u8]) -> Option<Expression> {
 fn concat_mark(data: &[u8]) -> Option<Expression> {
     let found = (number(data, NFTA_META_DREG)?, number(data, NFTA_META_KEY)?);
     (4..64).step_by(4).find(|at| found == (register(*at), NFT_META_MARK)).map(Expression::ConcatMark)
+}
+
+fn ifindex(data: &[u8]) -> Option<Expression> {
+    let found = (number(data, NFTA_HASH_DREG)?, number(data, NFTA_HASH_MODULUS)?);
+    number(data, NFTA_HASH_OFFSET).filter(|_| found == (NFT_REG_1, 1)).map(Expression::Ifindex)
 }
 
 fn round_robin(data: &[u8]) -> Option<Expression> {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
-use crate::keys::{bytes, key};
+use crate::keys::{bytes, key, type_of};
 use crate::nat;
 use crate::table::{
     Base, Bound, Chain, CtKey, Element, Expression, Family, Header, Key, Limit, Meta, Rule, Set, TableId,
@@ -196,7 +196,8 @@ impl<'a> Batch<'a> {
             if set.timeout != 0 {
                 message.put(NFTA_SET_TIMEOUT, &(set.timeout * MILLISECONDS).to_be_bytes());
             }
-            message.put(NFTA_SET_USERDATA, &userdata(NFTNL_UDATA_SET_KEYBYTEORDER, &order.to_ne_bytes()));
+            let order = userdata(NFTNL_UDATA_SET_KEYBYTEORDER, &order.to_ne_bytes());
+            message.put(NFTA_SET_USERDATA, &[order, type_of(set.key)].concat());
         });
     }
 
@@ -375,6 +376,7 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET);
             data.number(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM);
         }),
+        Expression::Ifindex(index) => named(into, "hash", &|data| constant_hash(data, *index)),
         Expression::Fwd => named(into, "fwd", &|data| data.number(NFTA_FWD_SREG_DEV, NFT_REG_1)),
         Expression::OverRate(set, limit) => named(into, "dynset", &|data| {
             dynset(data, set, NFT_DYNSET_OP_UPDATE);
@@ -425,6 +427,14 @@ pub(crate) fn register(at: u32) -> u32 {
 fn immediate(data: &mut Attributes<'_>, register: u32, value: &[u8]) {
     data.number(NFTA_IMMEDIATE_DREG, register);
     data.nest(NFTA_IMMEDIATE_DATA, |inside| inside.put(NFTA_DATA_VALUE, value));
+}
+
+fn constant_hash(data: &mut Attributes<'_>, value: u32) {
+    data.number(NFTA_HASH_SREG, NFT_REG_1);
+    data.number(NFTA_HASH_DREG, NFT_REG_1);
+    data.number(NFTA_HASH_LEN, 4);
+    data.number(NFTA_HASH_MODULUS, 1);
+    data.number(NFTA_HASH_OFFSET, value);
 }
 
 fn payload(data: &mut Attributes<'_>, register: u32, header: Header, offset: u32, length: u32) {
@@ -512,6 +522,8 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::GroupOut => NFT_META_OIFGROUP,
         Meta::Family => NFT_META_NFPROTO,
         Meta::Protocol => NFT_META_L4PROTO,
+        Meta::EtherType => NFT_META_PROTOCOL,
+        Meta::LinkType => NFT_META_IIFTYPE,
         Meta::Mark => NFT_META_MARK,
         Meta::Length => NFT_META_LEN,
     }
@@ -552,7 +564,7 @@ fn comment(text: &str) -> Vec<u8> {
 }
 
 /// Encodes one userdata TLV. The kernel stores it for `nft` without interpreting it.
-fn userdata(kind: u8, value: &[u8]) -> Vec<u8> {
+pub(crate) fn userdata(kind: u8, value: &[u8]) -> Vec<u8> {
     let length = u8::try_from(value.len()).expect("userdata is shorter than 256 bytes");
     [&[kind, length], value].concat()
 }

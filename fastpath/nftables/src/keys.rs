@@ -4,7 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::builder::{IpVersion, octets};
 use crate::decode::address;
-use crate::encode::INTERFACE;
+use crate::encode::{INTERFACE, userdata};
+use crate::field::{Field, NDP_MAC, NDP_TARGET};
 use crate::table::{Element, Key};
 use crate::uapi::*;
 use crate::wire::until_zero;
@@ -28,6 +29,9 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
             (pair(pair(TYPE_INTERFACE, TYPE_ETHER), TYPE_IPV4), 16 + 8 + 4, BYTEORDER_INVALID)
         }
         Key::InterfaceIpv6 => (pair(TYPE_INTERFACE, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
+        Key::NdpTarget => (TYPE_INTEGER, 16, BYTEORDER_BIG),
+        Key::InterfaceNdpTarget => (pair(TYPE_INTERFACE, TYPE_INTEGER), 16 + 16, BYTEORDER_INVALID),
+        Key::InterfaceNdpMac => (pair(TYPE_INTERFACE, TYPE_INTEGER), 16 + 8, BYTEORDER_INVALID),
         Key::InterfaceMark => (pair(TYPE_INTERFACE, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
         Key::AddressMark(IpVersion::V4) => (pair(TYPE_IPV4, TYPE_MARK), 4 + 4, BYTEORDER_INVALID),
         Key::AddressMark(IpVersion::V6) => (pair(TYPE_IPV6, TYPE_MARK), 16 + 4, BYTEORDER_INVALID),
@@ -39,6 +43,30 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
         Key::Nat(map) => map.key(),
         Key::Other => return None,
     })
+}
+
+/// Returns the userdata that declares a key by its fields (`typeof`), or nothing if its datatype suffices. To `nft`, a
+/// field without a name is an integer, and that datatype has no length.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other fields have names")]
+pub(crate) fn type_of(key: Key) -> Vec<u8> {
+    // The attributes of each level are numbered from zero.
+    let list = |values: &[Vec<u8>]| -> Vec<u8> {
+        (0..).zip(values).flat_map(|(kind, value)| userdata(kind, value)).collect()
+    };
+    let number = |number: u32| number.to_ne_bytes().to_vec();
+    let expression = |kind, attributes: &[Vec<u8>]| list(&[number(kind), list(attributes)]);
+    let unnamed = |field: Field| {
+        let (_, offset, length) = field.position();
+        expression(EXPR_PAYLOAD, &[0, 0, PROTO_BASE_TRANSPORT_HDR, 8 * offset, 8 * length].map(number))
+    };
+    let iifname = || expression(EXPR_META, &[number(NFT_META_IIFNAME)]);
+    let fields = match key {
+        Key::NdpTarget => unnamed(NDP_TARGET),
+        Key::InterfaceNdpTarget => expression(EXPR_CONCAT, &[iifname(), unnamed(NDP_TARGET)]),
+        Key::InterfaceNdpMac => expression(EXPR_CONCAT, &[iifname(), unnamed(NDP_MAC)]),
+        _ => return Vec::new(),
+    };
+    userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &fields)
 }
 
 /// Returns the `nft` datatype of a concatenated key with two fields. `first` may itself be a concatenation.
@@ -89,7 +117,7 @@ pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
     let pair = || bytes.split_at_checked(INTERFACE).map(|(name, rest)| (until_zero(name), rest));
     let marked = || bytes.split_last_chunk().map(|(first, mark)| (first, u32::from_ne_bytes(*mark)));
     let known = match key {
-        Key::Ipv4 | Key::Ipv6 => address(bytes).map(Element::Address),
+        Key::Ipv4 | Key::Ipv6 | Key::NdpTarget => address(bytes).map(Element::Address),
         Key::Mark => bytes.try_into().ok().map(|number| Element::Mark(u32::from_ne_bytes(number))),
         Key::Mac => bytes.first_chunk().map(|mac| Element::Mac(*mac)),
         Key::Protocol => <[u8; 1]>::try_from(bytes).ok().map(|[number]| Element::Protocol(number)),
@@ -102,10 +130,10 @@ pub(crate) fn element(bytes: &[u8], key: Key) -> Element {
         Key::Ipv4Pair => <[u8; 8]>::try_from(bytes).ok().map(|[a, b, c, d, e, f, g, h]| {
             Element::Ipv4Pair(Ipv4Addr::new(a, b, c, d), Ipv4Addr::new(e, f, g, h))
         }),
-        Key::InterfaceMac => {
+        Key::InterfaceMac | Key::InterfaceNdpMac => {
             pair().and_then(|(name, rest)| Some(Element::InterfaceMac(name, *rest.first_chunk()?)))
         }
-        Key::InterfaceIpv4 | Key::InterfaceIpv6 => {
+        Key::InterfaceIpv4 | Key::InterfaceIpv6 | Key::InterfaceNdpTarget => {
             pair().and_then(|(name, rest)| Some(Element::InterfaceAddress(name, address(rest)?)))
         }
         Key::InterfaceMacIpv4 => pair().and_then(|(name, rest)| {

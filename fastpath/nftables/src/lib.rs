@@ -20,6 +20,7 @@
 //! ```text
 //! table change plan   the model: tables, chains, rules, sets, and the diff between two tables
 //! builder nat         helpers that build rules and NAT maps
+//! field               the fields of a packet, with the numbers in `ether_type` and `protocol`
 //! conntrack           lists and deletes conntrack entries
 //! connection          reconciles one table that the caller owns
 //! io/revisions        which tables other processes have changed
@@ -55,12 +56,15 @@ mod decode;
 mod elements;
 mod encode;
 mod error;
+pub mod ether_type;
+pub mod field;
 mod io;
 mod keys;
 mod list;
 mod module;
 mod nat;
 mod plan;
+pub mod protocol;
 mod table;
 pub mod trace;
 mod uapi;

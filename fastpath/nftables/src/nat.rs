@@ -11,8 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use crate::builder::{IpVersion, octets};
 use crate::decode::address;
 use crate::encode::register;
+use crate::field::{META_L4PROTO, TH_DPORT, concat};
 use crate::keys::pair;
-use crate::table::{Element, Expression, Header, Key, Meta, Set};
+use crate::table::{Element, Expression, Key, Set};
 use crate::uapi::*;
 use crate::wire::{Attributes, attribute, number};
 
@@ -58,15 +59,9 @@ impl NatMap {
     /// Returns the expressions that look up the packet's destination in the map `name` and apply DNAT on a hit.
     pub fn translate(self, name: &str) -> Vec<Expression> {
         let Self { version, by_address } = self;
-        let mut parts = version.only();
-        parts.push(Expression::Meta(Meta::Protocol));
-        parts.push(Expression::ConcatPayload { at: 4, header: Header::Transport, offset: 2, length: 2 });
-        if by_address {
-            let (offset, length) = (version.destination_offset(), version.length());
-            parts.push(Expression::ConcatPayload { at: 8, header: Header::Network, offset, length });
-        }
-        parts.extend([Expression::MapLookup(name.to_owned()), Expression::Dnat { version, with_port: true }]);
-        parts
+        let key = [META_L4PROTO, TH_DPORT].into_iter().chain(by_address.then(|| version.destination()));
+        let lookup = concat(key, Expression::MapLookup(name.to_owned()));
+        [version.only(), lookup, vec![Expression::Dnat { version, with_port: true }]].concat()
     }
 
     fn address_type(self) -> u32 {

@@ -247,6 +247,9 @@ pub enum Expression {
     Reject,
     /// Accepts the packet in this table. Other tables may still drop it.
     Accept,
+    /// Replaces the register with an ifindex, as `jhash … mod 1 offset N`. `nft` would print a plain constant as the
+    /// interface's name, and refuse that name while the interface does not exist.
+    Ifindex(u32),
     /// Transmits the packet on the ifindex in the register (`fwd`). Only for tables of [`Family::Device`].
     Fwd,
     /// Continues in another chain and does not return.
@@ -307,6 +310,10 @@ pub enum Meta {
     GroupOut,
     /// IPv4 or IPv6 (`nfproto`).
     Family,
+    /// The EtherType behind any VLAN tag (`protocol`).
+    EtherType,
+    /// The hardware type of the input interface (`iiftype`), in host byte order.
+    LinkType,
     /// The layer 4 protocol, such as UDP (`l4proto`).
     Protocol,
     /// The packet mark (fwmark), which rules can set and policy routing can match.
@@ -470,6 +477,12 @@ pub enum Key {
     InterfaceMacIpv4,
     /// (Interface name, IPv6 address) pairs.
     InterfaceIpv6,
+    /// IPv6 addresses, for lookups of [`NDP_TARGET`](crate::field::NDP_TARGET).
+    NdpTarget,
+    /// (Interface name, IPv6 address) pairs, for lookups of [`NDP_TARGET`](crate::field::NDP_TARGET).
+    InterfaceNdpTarget,
+    /// (Interface name, MAC) pairs, for lookups of [`NDP_MAC`](crate::field::NDP_MAC).
+    InterfaceNdpMac,
     /// (Interface name, packet mark) pairs.
     InterfaceMark,
     /// (Address, packet mark) pairs.

@@ -146,7 +146,7 @@ impl HostRules {
         found: Option<&Table>,
     ) -> Vec<TableChange> {
         let filter = filter.filter(|_| !self.other_ingress.is_empty());
-        let mut wanted = filter.map(|filter| secondary::table(filter, &self.other_ingress));
+        let mut wanted = filter.map(|filter| secondary::table(family, filter, &self.other_ingress));
         if family == Family::Bridge {
             wanted = wanted.map(|table| gateway::add_checks(table, &self.gateway_checks));
         }

@@ -26,22 +26,22 @@
 //! the subnet's resets are dropped instead.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_protocol, take};
-use weft_nftables::{CtKey, Expression, Family, Header, Meta, Rule, Table, TableChange, TableId, state};
+use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_protocol};
+use weft_nftables::field::TCP_FLAGS;
+use weft_nftables::protocol::TCP;
+use weft_nftables::{CtKey, Expression, Family, Meta, Rule, Table, TableChange, TableId, state};
 use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
 use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BRIDGE_BITS, BridgeName, marks_of, table_name};
-use crate::nat::Protocol;
 use crate::nat::rules::is_ours;
 use crate::vip::egress::is_not_ours;
 use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";
 
-/// The offset of the flags in the TCP header, and the flag RST.
-const FLAGS: u32 = 13;
+/// The TCP flag of a reset.
 const RST: u8 = 4;
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
@@ -68,7 +68,7 @@ pub(crate) fn plan(
 fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
     let masked = |bits: u32| Expression::Masked(bits.to_ne_bytes().into());
     let reset =
-        || [is_protocol(Protocol::Tcp as u8), vec![take(Header::Transport, FLAGS, 1), is(&[RST])]].concat();
+        || [is_protocol(TCP), TCP_FLAGS.is(RST)].concat();
     let egress =
         || vec![Expression::Meta(Meta::Mark), masked(BRIDGE_BITS), is(&marks_of(bridge).to_ne_bytes())];
     let inbound = || [is_not_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat();

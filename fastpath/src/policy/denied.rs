@@ -16,7 +16,8 @@
 //! packets does not wake the router: each costs one lookup, and the per-client rate limit keeps the set from filling.
 
 use weft_nftables::builder::{IpVersion, rule};
-use weft_nftables::{Expression, Key, Limit, Meta, Set, Table};
+use weft_nftables::field::{Field, META_L4PROTO, concat};
+use weft_nftables::{Expression, Key, Limit, Set, Table};
 use weft_policy::Direction;
 
 use super::{End, PacketKind, add_chain};
@@ -51,7 +52,7 @@ pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) 
     table.sets.insert(denied.to_owned(), Set::dynamic(key, TIMEOUT, SIZE));
     table.sets.insert(rate_set.clone(), Set::dynamic(kind.ip.key(), TIMEOUT, SIZE));
     let too_many = vec![kind.address(End::Client), Expression::OverRate(rate_set, LIMIT), Expression::Drop];
-    let remember = [connection(kind), vec![Expression::UpdateSet(denied.to_owned())]].concat();
+    let remember = concat(connection(kind), Expression::UpdateSet(denied.to_owned()));
     let rules = vec![
         drops::count_by_address(kind.ip, kind.address(End::own(direction))),
         kind.ip.restrict(rule("rate limit for recording", too_many)),
@@ -61,19 +62,8 @@ pub(super) fn add_to(table: &mut Table, direction: Direction, kind: PacketKind) 
     add_chain(table, &chain(direction, kind), rules);
 }
 
-/// Loads the 5-tuple of a packet as one concatenated key.
-fn connection(kind: PacketKind) -> Vec<Expression> {
-    let (mut key, mut at) = (vec![Expression::Meta(Meta::Protocol)], 4);
-    for part in [
-        End::Client.port(kind.sender),
-        End::Server.port(kind.sender),
-        kind.address(End::Client),
-        kind.address(End::Server),
-    ] {
-        if let Expression::Payload { header, offset, length } = part {
-            key.push(Expression::ConcatPayload { at, header, offset, length });
-            at += length.next_multiple_of(4);
-        }
-    }
-    key
+/// Returns the fields of a packet's 5-tuple.
+fn connection(kind: PacketKind) -> [Field; 5] {
+    let [client_port, server_port] = End::ALL.map(|end| end.port(kind.sender));
+    [META_L4PROTO, client_port, server_port, kind.address(End::Client), kind.address(End::Server)]
 }

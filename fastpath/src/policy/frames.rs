@@ -38,8 +38,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept, is, link, network, within};
-use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_nftables::builder::{Hook, IpVersion, accept, is, within};
+use weft_nftables::ether_type::{ARP, IPV4, IPV6};
+use weft_nftables::field::{ARP_EXCESS, ETHER_TYPE, IIFNAME, IP6_DADDR, IP6_SADDR, IP_DADDR, IP_SADDR, OIFNAME, concat};
+use weft_nftables::{Element, Expression, Key, Rule, Set, Table};
 use weft_policy::Direction;
 use weft_problem::DropReason;
 
@@ -47,12 +49,6 @@ use super::{Isolated, icmp};
 use crate::drops::{Blame, with_counters};
 use crate::names::BridgeName;
 
-/// The length of an ARP packet that is padded to the minimum size of an Ethernet frame, in bytes.
-const PADDED_ARP: u32 = 46;
-/// EtherTypes. For a VLAN-tagged frame, rules see the EtherType of the tag.
-const IPV4: u16 = 0x0800;
-const IPV6: u16 = 0x86dd;
-const ARP: u16 = 0x0806;
 /// The `prerouting` chain's priority. The chain must run before `br_netfilter` (priority 0), which may divert packets
 /// from the bridge to the IP stack.
 const EARLY: i32 = -200;
@@ -101,61 +97,50 @@ fn with_addresses<'a>(ip: IpVersion, ports: impl Iterator<Item = (String, &'a BT
 }
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {
-    let port = || Expression::Meta(Meta::InterfaceOut);
-    let from_sender = || vec![Expression::Meta(Meta::InterfaceIn), within(SENDERS)];
+    let from_sender = || IIFNAME.within(SENDERS);
     let not_plain = || {
-        [IPV4, IPV6, ARP].map(|kind| [link(12, 2), Expression::IsNot(kind.to_be_bytes().to_vec())]).concat()
+        [IPV4, IPV6, ARP].map(|kind| ETHER_TYPE.is_not(kind)).concat()
     };
     // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
-    let long_arp = || [of_type(ARP), vec![network(PADDED_ARP, 1), Expression::AtLeast(vec![0])]].concat();
+    let long_arp = || [ETHER_TYPE.is(ARP), vec![ARP_EXCESS, Expression::AtLeast(vec![0])]].concat();
     vec![
         Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
-        accept("uplink", [vec![port(), is(&bridge.uplinks())], of_type(IPV4)].concat()),
-        accept("to its address", [of_type(IPV4), vec![port(), beside(16, 4), within("own-4")]].concat()),
-        accept("to its address", [of_type(IPV6), vec![port(), beside(24, 16), within("own-6")]].concat()),
+        accept("uplink", [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat()),
+        accept("to its address", [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own-4"))].concat()),
+        accept("to its address", [ETHER_TYPE.is(IPV6), concat([OIFNAME, IP6_DADDR], within("own-6"))].concat()),
         neighbour_discovery(),
         Blame::InputPort.drop(
             DropReason::PolicyLinkLocal,
-            [of_type(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
+            [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
         ),
         Blame::InputPort.drop(DropReason::PolicyLongArp, [long_arp(), from_sender()].concat()),
-        accept("not isolated", vec![port(), Expression::NotIn(PORTS.to_owned())]),
+        accept("not isolated", OIFNAME.not_within(PORTS)),
         Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),
         Blame::OutputPort
-            .drop(DropReason::PolicyLinkLocal, [of_type(IPV6), icmp::is_to_link_local_group()].concat()),
-        Blame::OutputPort.drop(DropReason::PolicyBroadcast, of_type(IPV4)),
-        Blame::OutputPort.drop(DropReason::PolicyBroadcast, of_type(IPV6)),
+            .drop(DropReason::PolicyLinkLocal, [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group()].concat()),
+        Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV4)),
+        Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV6)),
         Blame::OutputPort.drop(DropReason::PolicyNotIp, not_plain()),
     ]
 }
 
 fn prerouting() -> Vec<Rule> {
-    let port = || Expression::Meta(Meta::InterfaceIn);
     vec![
-        accept("another port", vec![port(), Expression::NotIn(OTHERS.to_owned())]),
+        accept("another port", IIFNAME.not_within(OTHERS)),
         accept(
             "from its address",
-            [of_type(IPV4), vec![port(), beside(12, 4), within("sources-4")]].concat(),
+            [ETHER_TYPE.is(IPV4), concat([IIFNAME, IP_SADDR], within("sources-4"))].concat(),
         ),
         accept(
             "from its address",
-            [of_type(IPV6), vec![port(), beside(8, 16), within("sources-6")]].concat(),
+            [ETHER_TYPE.is(IPV6), concat([IIFNAME, IP6_SADDR], within("sources-6"))].concat(),
         ),
-        accept("neighbour discovery", of_type(ARP)),
+        accept("neighbour discovery", ETHER_TYPE.is(ARP)),
         neighbour_discovery(),
         Blame::InputPort.drop(DropReason::PolicyUnknownSource, Vec::new()),
     ]
 }
 
 fn neighbour_discovery() -> Rule {
-    accept("neighbour discovery", [of_type(IPV6), icmp::is_neighbour_discovery()].concat())
-}
-
-fn of_type(kind: u16) -> Vec<Expression> {
-    vec![link(12, 2), is(&kind.to_be_bytes())]
-}
-
-/// Loads an address from the IP header as the second field of a set key whose first field is the interface name.
-fn beside(offset: u32, length: u32) -> Expression {
-    Expression::ConcatPayload { at: 16, header: Header::Network, offset, length }
+    accept("neighbour discovery", [ETHER_TYPE.is(IPV6), icmp::is_neighbour_discovery()].concat())
 }

@@ -10,17 +10,14 @@
 //! policies apply to that error. All other ICMP errors are evaluated like a ping.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{
-    IpVersion, accept, goto, is, is_protocol, network, outside, rule, take, within,
-};
-use weft_nftables::{CtKey, Expression, Header, Meta, Rule, Set, Table, state};
+use weft_nftables::builder::{IpVersion, accept, goto, is, is_message, is_protocol, outside, rule, within};
+use weft_nftables::field::{ICMP_CODE, ICMP_TYPE, IIFNAME, IP6_DADDR, IP6_HOPLIMIT, IP6_LENGTH, IP6_NEXTHDR};
+use weft_nftables::protocol::{ICMP, ICMPV6};
+use weft_nftables::{CtKey, Expression, Rule, Set, Table, state};
 use weft_policy::Direction;
 
 use super::{BRIDGES, End, add_chain, is_state, look_up};
 
-/// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
-const ICMP: u8 = 1;
-const ICMPV6: u8 = 58;
 /// The ICMPv6 types of neighbour solicitations and advertisements (RFC 4861).
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -53,25 +50,14 @@ pub(super) fn dispatch_rules() -> Vec<Rule> {
 /// Matches an IPv6 packet that is a neighbour solicitation or advertisement from this link, with at most one option and
 /// no extension headers.
 pub(super) fn is_neighbour_discovery() -> Vec<Expression> {
-    let header = vec![
-        network(6, 1),
-        is(&[ICMPV6]),
-        network(7, 1),
-        is(&[NOT_ROUTED]),
-        network(4, 2),
-        Expression::AtMost(NEIGHBOUR_LENGTH.to_be_bytes().into()),
-    ];
-    let kind = vec![
-        take(Header::Transport, 0, 1),
-        Expression::AtLeast(vec![SOLICITATION]),
-        Expression::AtMost(vec![ADVERTISEMENT]),
-    ];
-    [header, kind].concat()
+    let is_short = vec![IP6_LENGTH, Expression::AtMost(NEIGHBOUR_LENGTH.to_be_bytes().into())];
+    let kind = vec![ICMP_TYPE, Expression::AtLeast(vec![SOLICITATION]), Expression::AtMost(vec![ADVERTISEMENT])];
+    [IP6_NEXTHDR.is(ICMPV6), IP6_HOPLIMIT.is(NOT_ROUTED), is_short, kind].concat()
 }
 
 /// Matches an IPv6 packet with ICMPv6 to `ff02::/16`, which no router forwards.
 pub(super) fn is_to_link_local_group() -> Vec<Expression> {
-    [is_protocol(ICMPV6), vec![network(24, 2), is(&[0xff, 0x02])]].concat()
+    [is_protocol(ICMPV6), IP6_DADDR.starts_with(&[0xff, 0x02])].concat()
 }
 
 /// Adds the chains that evaluate ICMP errors, and their sets. `ranges` are the networks of the containers.
@@ -90,7 +76,10 @@ pub(super) fn add_to(table: &mut Table, ranges: &[IpNet]) {
 /// The chain always ends in a verdict. If it returned, the caller would mark the related connection as allowed.
 fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
     // The ICMP type and code of "fragmentation needed" (RFC 792) or "packet too big" (RFC 4443).
-    let too_big = if ip == IpVersion::V4 { [3, 4] } else { [2, 0] };
+    let too_big = match ip {
+        IpVersion::V4 => [is_message(ICMP, 3), ICMP_CODE.is(4_u8)],
+        IpVersion::V6 => [is_message(ICMPV6, 2), ICMP_CODE.is(0_u8)],
+    };
     let sender = vec![ip.source(), ip.with_destination(), within(&ip.name(ERROR))];
     let other_end = |reply: bool| {
         let direction = vec![Expression::Ct(CtKey::Direction), is(&[u8::from(reply)])];
@@ -102,13 +91,13 @@ fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
         let end = || Expression::CtSource { reply, ipv6: ip == IpVersion::V6 };
         let ranges = ranges.iter().filter(|range| IpVersion::of(range.addr()) == ip);
         let is_external = ranges.flat_map(|range| outside(end(), *range));
-        let conditions = [take(Header::Transport, 0, 2), is(&too_big)].into_iter().chain(is_external);
+        let conditions = too_big.concat().into_iter().chain(is_external);
         ip.restrict(accept("packet too big", conditions.collect()))
     };
     let mut rules = vec![
         accept(
             "routed through this host",
-            vec![Expression::Meta(Meta::InterfaceIn), Expression::NotIn(BRIDGES.to_owned())],
+            IIFNAME.not_within(BRIDGES),
         ),
         other_end(false),
         other_end(true),

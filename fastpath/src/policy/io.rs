@@ -19,6 +19,7 @@ use crate::io::netlink::{Kernel, retry_while_busy};
 use crate::link::Owner;
 use crate::link::io::observe::{self, Observed};
 use crate::names::{BridgeName, Role};
+use crate::vip::io::vip_mark;
 use gateway::GatewayPorts;
 
 /// The index of `lo` in every namespace.
@@ -26,6 +27,9 @@ const LOOPBACK: u32 = 1;
 /// Limits both the addresses recorded per interface and the number of non-veth interfaces reported, because a
 /// container can create any number of either.
 const LIMIT: usize = 8;
+
+/// The interface on which kube-proxy keeps the address of every service, in IPVS mode.
+const IPVS_INTERFACE: &str = "kube-ipvs0";
 
 /// Addresses by the index of their interface.
 type Addresses = BTreeMap<u32, Vec<IpNet>>;
@@ -85,6 +89,7 @@ impl InterfaceDiscovery {
         self.is_due |= self.gateway.update(&self.kernel, &host, &ours).await?;
         found.gateway_bridge = self.gateway.bridge();
         let networks = if inside { Some(addresses(&self.kernel, None).await?) } else { None };
+        found.host_addresses = networks.iter().flat_map(|networks| own_addresses(&host, networks)).collect();
         for (namespace, ends) in ends {
             let pinned = ends.iter().filter_map(|end| self.gateway.port(&host, end));
             let mut others: Vec<_> = pinned.map(SecondaryInterface::Bridged).collect();
@@ -144,14 +149,16 @@ impl InterfaceDiscovery {
     }
 }
 
-/// Dumps the addresses in the namespace with this nsid, or those of the host.
+/// Dumps the addresses in the namespace with this nsid, or those of the host without its VIPs.
 async fn addresses(kernel: &Kernel, namespace: Option<i32>) -> Result<Addresses, Error> {
     let mut request = AddressMessage::default();
     request.attributes.extend(namespace.map(AddressAttribute::TargetNetNsId));
     let dump = || kernel.send(RouteNetlinkMessage::GetAddress(request.clone()), NLM_F_DUMP);
     let mut found = Addresses::new();
     for answer in retry_while_busy("addresses", "list", dump).await? {
-        if let RouteNetlinkMessage::NewAddress(message) = answer {
+        if let RouteNetlinkMessage::NewAddress(message) = answer
+            && (namespace.is_some() || vip_mark(&message).is_none())
+        {
             found.entry(message.header.index).or_default().extend(observe::address_of(&message));
         }
     }
@@ -185,6 +192,12 @@ fn bridge_port(
         addresses: within(&networks, addresses),
         pinned_mac: None,
     })
+}
+
+/// Returns the addresses at which others reach the host itself.
+fn own_addresses(host: &Observed, networks: &Addresses) -> impl Iterator<Item = IpNet> {
+    let interfaces = host.seen.keys().filter(|name| *name != IPVS_INTERFACE);
+    interfaces.flat_map(|name| subnets(host, networks, name)).filter(|net| !net.addr().is_loopback())
 }
 
 /// Returns the host's addresses on a bridge, except the link-local one.

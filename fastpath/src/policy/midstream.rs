@@ -14,16 +14,15 @@
 //! those of a reply, and only in the first seconds after the table was created (`@young`). The label only ever adds
 //! checks, so a sender gains nothing by choosing its flags or ports.
 
-use weft_nftables::builder::{goto, is_protocol, rule, take, within};
-use weft_nftables::{CtKey, Element, Expression, Header, Key, Meta, Rule, Set, Table, state};
+use weft_nftables::builder::{goto, is_protocol, rule};
+use weft_nftables::field::{META_L4PROTO, TCP_FLAGS};
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{CtKey, Element, Expression, Key, Rule, Set, Table, state};
 use weft_policy::Direction;
 
 use super::{End, add_chain, is_state, look_up};
 
-/// `IPPROTO_TCP` and `IPPROTO_UDP`.
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-/// The flags SYN and ACK, at offset 13 of the TCP header.
+/// The TCP flags SYN and ACK.
 const SYN: u8 = 2;
 const ACK: u8 = 16;
 /// The first ephemeral port (the default of `net.ipv4.ip_local_port_range`).
@@ -38,11 +37,11 @@ const MIDSTREAM: &str = "midstream";
 pub(super) fn dispatch_rules() -> Vec<Rule> {
     let label = || vec![Expression::Value(MIDSTREAM_LABEL.to_vec()), Expression::SetCt(CtKey::Labels)];
     let no_beginning = vec![
-        take(Header::Transport, 13, 1),
+        TCP_FLAGS,
         Expression::Masked(vec![SYN | ACK]),
         Expression::IsNot(vec![SYN]),
     ];
-    let young = vec![Expression::Meta(Meta::Protocol), within("young")];
+    let young = META_L4PROTO.within("young");
     let labelled = vec![
         Expression::Ct(CtKey::Labels),
         Expression::Masked(MIDSTREAM_LABEL.to_vec()),

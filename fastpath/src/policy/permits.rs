@@ -36,8 +36,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, goto, is, link, rule, within};
-use weft_nftables::{Element, Expression, Family, Header, Key, Meta, Set, Table, TableChange, TableId};
+use weft_nftables::builder::{Hook, goto, is, rule, within};
+use weft_nftables::ether_type::ARP;
+use weft_nftables::field::{ARP_DADDR_IP, ETHER_TYPE, IIFNAME, concat};
+use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
 use super::add_chain;
@@ -58,9 +60,6 @@ pub(crate) const ASKED: (&str, Key) = ("asked", Key::InterfaceIpv4);
 const ASKED_TIMEOUT: u64 = 30;
 const ASKED_SIZE: u32 = 1024;
 
-/// The EtherType of ARP, and the offset of the target address in an ARP packet.
-const ARP: u16 = 0x0806;
-const ARP_TARGET: u32 = 24;
 
 /// The container ports that may send and receive frames. All other container ports of the bridge are closed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -113,15 +112,9 @@ impl Permits {
             .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
         table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.into()));
         table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.into()));
-        let remember = vec![
-            link(12, 2),
-            is(&ARP.to_be_bytes()),
-            Expression::Meta(Meta::InterfaceIn),
-            Expression::ConcatPayload { at: 16, header: Header::Network, offset: ARP_TARGET, length: 4 },
-            Expression::UpdateSet(ASKED.0.to_owned()),
-        ];
+        let remember = concat([IIFNAME, ARP_DADDR_IP], Expression::UpdateSet(ASKED.0.to_owned()));
         let rules = vec![
-            rule("record the ARP request", remember),
+            rule("record the ARP request", [ETHER_TYPE.is(ARP), remember].concat()),
             Blame::InputPort.drop(DropReason::PolicyPending, Vec::new()),
         ];
         add_chain(&mut table, FROM_CLOSED, rules);

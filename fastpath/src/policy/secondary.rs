@@ -16,8 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, destination_port, inside, is, is_protocol, network, within};
-use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableId};
+use weft_nftables::builder::{Hook, IpVersion, inside, is_protocol};
+use weft_nftables::ether_type::IPV4;
+use weft_nftables::field::{IIFNAME, IP_DADDR, META_PROTOCOL, TH_DPORT};
+use weft_nftables::{Element, Family, Key, Set, Table, TableId};
 use weft_policy::Protocol;
 use weft_problem::DropReason;
 
@@ -43,6 +45,8 @@ pub struct SecondaryInterfaces {
     pub ingress: BTreeSet<String>,
     /// Docker's gateway bridge.
     pub gateway_bridge: GatewayBridge,
+    /// The host's addresses, except VIPs and those of loopback, IPv6 link-local and Kubernetes services.
+    pub host_addresses: BTreeSet<IpNet>,
 }
 
 /// Docker's gateway bridge, `docker_gwbridge`.
@@ -106,25 +110,17 @@ pub(crate) fn table_id(family: Family, bridge: &BridgeName) -> TableId {
 }
 
 /// Builds the table (`bridge` or `inet`) that blocks secondary interfaces from the mesh ports.
-pub(crate) fn table(filter: &Filter, ingress: &BTreeSet<String>) -> Table {
-    // Match the IP version field, which works in both table families and is not hidden by a VLAN tag.
-    let is_ipv4 = vec![network(0, 1), Expression::Masked(vec![0xf0]), is(&[0x40])];
-    let from_container = vec![Expression::Meta(Meta::InterfaceIn), within(INTERFACES)];
-    let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK);
+pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>) -> Table {
+    let is_ipv4 = if family == Family::Bridge { META_PROTOCOL.is(IPV4) } else { IpVersion::V4.only() };
+    let from_container = IIFNAME.within(INTERFACES);
+    let to_loopback = inside(IP_DADDR, LOOPBACK);
     let mut rules = vec![
-        Blame::InputPort.drop(DropReason::LoopbackAddress, [to_loopback, is_ipv4, from_container].concat()),
+        Blame::InputPort.drop(DropReason::LoopbackAddress, [is_ipv4, to_loopback, from_container].concat()),
     ];
     for (protocol, ports) in [(Protocol::Tcp, &filter.mesh_tcp), (Protocol::Udp, &filter.mesh_udp)] {
         for port in ports {
-            let fits = vec![
-                destination_port(),
-                is(&port.to_be_bytes()),
-                Expression::Meta(Meta::InterfaceIn),
-                within(INTERFACES),
-            ];
-            rules.push(
-                Blame::InputPort.drop(DropReason::MeshPort, [is_protocol(protocol.number()), fits].concat()),
-            );
+            let conditions = [TH_DPORT.is(*port), is_protocol(protocol.number()), IIFNAME.within(INTERFACES)];
+            rules.push(Blame::InputPort.drop(DropReason::MeshPort, conditions.concat()));
         }
     }
     let interfaces = Set::new(Key::Interface, ingress.iter().cloned().map(Element::Interface).collect());

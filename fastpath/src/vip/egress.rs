@@ -30,13 +30,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, inside, is, is_dnat, is_protocol, link, octets, outside, rule, suppress, take,
-    within,
-};
-use weft_nftables::{
-    CtKey, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress, within};
+use weft_nftables::field::{ETHER_SADDR, IIFNAME, OIFNAME};
+use weft_nftables::protocol::{ICMP, ICMPV6};
+use weft_nftables::{CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
 use super::ingress::name_for;
@@ -56,7 +53,7 @@ const AFTER_MASQUERADE: i32 = 110;
 const UNICAST: u32 = 1;
 const UNREACHABLE: u32 = 7;
 /// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
-const REDIRECTS: [(u8, u8); 2] = [(1, 5), (58, 137)];
+const REDIRECTS: [(u8, u8); 2] = [(ICMP, 5), (ICMPV6, 137)];
 /// The bits of a packet mark that identify the egress VIP. They exclude 0x4000 and 0x8000, which kube-proxy uses.
 const NUMBER: u32 = 0x3fff;
 
@@ -129,8 +126,7 @@ pub(crate) fn suppress_redirects() -> Vec<Rule> {
         suppress(
             "ICMP redirect",
             [
-                is_protocol(protocol),
-                vec![take(Header::Transport, 0, 1), is(&[kind])],
+                is_message(protocol, kind),
                 is_ours(Meta::GroupOut),
             ]
             .concat(),
@@ -149,7 +145,7 @@ pub(crate) fn is_not_unicast() -> Vec<Expression> {
 /// Returns the rules that exempt replies, DNATed connections and local, broadcast or multicast packets from VIP egress.
 /// So are packets from the LAN, where any machine can send with a container's address.
 fn not_outward() -> Vec<Rule> {
-    let by_a_nic = vec![Expression::Meta(Meta::InterfaceIn), Expression::NotIn(BRIDGES.to_owned())];
+    let by_a_nic = IIFNAME.not_within(BRIDGES);
     vec![
         accept("not from a container", [is_not_ours(Meta::GroupIn), by_a_nic].concat()),
         accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
@@ -162,7 +158,7 @@ fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
     let version = IpVersion::of(address);
     let marked = [vec![Expression::Meta(Meta::Mark), is(&mark.to_ne_bytes())], version.only()].concat();
     let appear_as = |address: IpAddr| vec![Expression::Value(octets(address)), Expression::Snat(version)];
-    let by_a_nic = vec![Expression::Meta(Meta::InterfaceOut), Expression::NotIn(BRIDGES.to_owned())];
+    let by_a_nic = OIFNAME.not_within(BRIDGES);
     let mut rules = vec![rule(
         "SNAT to the VIP",
         [marked.clone(), is_not_ours(Meta::GroupOut), by_a_nic, appear_as(address)].concat(),
@@ -179,7 +175,7 @@ fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
 
 /// Matches a packet that another host has routed here, and that would leave by a NIC.
 fn from_another_host() -> Vec<Expression> {
-    let from_a_bridge = vec![link(6, 1), is(&MacAddr::from_peer(0).octets()[..1])];
+    let from_a_bridge = [is_ethernet(), ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1])].concat();
     let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
     [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins].concat()
 }

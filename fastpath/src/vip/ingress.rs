@@ -29,12 +29,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
-};
-use weft_nftables::{
-    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
-};
+use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_protocol, octets, rule, within};
+use weft_nftables::field::{META_L4PROTO, TH_DPORT};
+use weft_nftables::protocol::{ICMP, ICMPV6};
+use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
 use super::{Backend, DesiredVips};
@@ -47,9 +45,6 @@ const WHAT: &str = "VIP ingress";
 /// The priority of the DNAT chains: just before `NF_IP_PRI_NAT_DST`. A VIP's ports thus take precedence over ports that
 /// other programs publish on all addresses of the host.
 const PRIORITY: i32 = -101;
-/// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
-const ICMP: u8 = 1;
-const ICMPV6: u8 = 58;
 
 /// One of the two ingress tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +87,7 @@ fn persistent(vips: &DesiredVips) -> Table {
         let closed = vec![
             version.destination(),
             within(set),
-            Expression::Meta(Meta::Protocol),
+            META_L4PROTO,
             Expression::IsNot(vec![icmp]),
             goto("closed"),
         ];
@@ -153,7 +148,7 @@ fn round_robin(backends: &[Backend]) -> Vec<Rule> {
 fn is_for(address: SocketAddr, protocol: Protocol) -> Vec<Expression> {
     let version = IpVersion::of(address.ip());
     let to_address = vec![version.destination(), is(&octets(address.ip()))];
-    let to_port = vec![destination_port(), is(&address.port().to_be_bytes())];
+    let to_port = TH_DPORT.is(address.port());
     [version.only(), to_address, is_protocol(protocol as u8), to_port].concat()
 }
 

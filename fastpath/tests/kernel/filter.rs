@@ -145,8 +145,8 @@ const TABLE: &str = r#"table inet weft-weft {
 
 	chain prerouting {
 		type filter hook prerouting priority raw; policy accept;
-		@nh,128,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
-		@nh,96,8 0x7f meta nfproto ipv4 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
+		@nh,128,8 0x7f ip daddr 127.0.0.0/8 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
+		@nh,96,8 0x7f ip saddr 127.0.0.0/8 iifgroup 2003134068 counter packets 0 bytes 0 meta mark set 0x22f1e969 goto drop-by-saddr comment "loopback-address"
 	}
 }
 "#;

@@ -23,16 +23,16 @@ use ipnet::Ipv4Net;
 use nix::ifaddrs::getifaddrs;
 use nix::sched::{CloneFlags, setns};
 use weft_api::DNS_ADDRESS;
-use weft_nftables::builder::{Hook, IpVersion, destination_port, drop, inside, is, is_protocol, rule};
-use weft_nftables::{Connection, CtKey, Expression, Family, Meta, Table, TableId};
+use weft_nftables::builder::{Hook, IpVersion, drop, inside, is, is_protocol, rule};
+use weft_nftables::field::{IIFNAME, IP_DADDR, TH_DPORT};
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{Connection, CtKey, Expression, Family, Table, TableId};
 
 const WHAT: &str = "redirection of DNS queries";
 /// The address of Docker's resolver in every container.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
 const DNS_PORT: u16 = 53;
-/// `IPPROTO_UDP` and `IPPROTO_TCP`.
-const PROTOCOLS: [u8; 2] = [17, 6];
 /// Just before the priorities of iptables for raw packets, DNAT and SNAT.
 const RAW: i32 = -301;
 const DNAT: i32 = -101;
@@ -155,9 +155,9 @@ fn within<T: Send>(namespace: &File, work: impl FnOnce() -> Result<T> + Send) ->
 }
 
 fn table() -> Table {
-    let to = |address: Ipv4Addr| vec![IpVersion::V4.destination(), is(&address.octets())];
+    let to = |address: Ipv4Addr| IP_DADDR.is(address);
     let redirect = |protocol| {
-        let port = vec![destination_port(), is(&DNS_PORT.to_be_bytes())];
+        let port = TH_DPORT.is(DNS_PORT);
         let dnat = vec![
             Expression::Value(DNS_ADDRESS.octets().into()),
             Expression::Dnat { version: IpVersion::V4, with_port: false },
@@ -165,14 +165,14 @@ fn table() -> Table {
         rule("query", [to(RESOLVER), is_protocol(protocol), port, dnat].concat())
     };
     let masquerade = rule("query", [to(DNS_ADDRESS), vec![Expression::Masquerade]].concat());
-    let from_outside = vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(b"lo\0".into())];
-    let to_loopback = inside(IpVersion::V4.destination(), LOOPBACK.into());
+    let from_outside = IIFNAME.is_not("lo");
+    let to_loopback = inside(IP_DADDR, LOOPBACK.into());
     // A redirected query may have had the resolver's address as its source.
     let reply =
         [vec![Expression::Ct(CtKey::Direction), is(&[1])], from_outside.clone(), vec![Expression::Accept]];
     let input = vec![rule("reply of the router", reply.concat()), drop("Docker's resolver", to(RESOLVER))];
     let chains = [
-        ("output", Hook::Output.nat(DNAT, PROTOCOLS.map(redirect).into())),
+        ("output", Hook::Output.nat(DNAT, [UDP, TCP].map(redirect).into())),
         ("postrouting", Hook::Postrouting.nat(SNAT, vec![masquerade])),
         ("input", Hook::Input.filter(0, input)),
         (

@@ -6,6 +6,7 @@
 //!   set macs       { type ifname . ether_addr }                 the addresses of each
 //!   set addresses4 { type ifname . ether_addr . ipv4_addr }
 //!   set addresses6 { type ifname . ipv6_addr }
+//!   set ndp_macs, set ndp_targets                               `macs` and `addresses6`, typed for the fields of NDP
 //!
 //!   chain prerouting {
 //!     ether daddr & 09:00:00:00:00:00 == 08:00:00:00:00:00
@@ -22,7 +23,6 @@
 //!     udp sport 67 counter drop
 //!     udp dport 68 counter drop
 //!     igmp type 0x11 counter drop
-//!     accept
 //!   }
 //!   chain verify {
 //!     iifname . ether saddr != @macs counter drop
@@ -32,31 +32,35 @@
 //!     counter drop
 //!   }
 //!   chain verify_arp {
-//!     @nh,0,48 0x000108000604 iifname . arp saddr ether . arp saddr ip @addresses4 accept
-//!     @nh,0,48 0x000108000604 iifname . arp saddr ether @macs arp saddr ip 0.0.0.0 accept
+//!     <Ethernet and IPv4> iifname . arp saddr ether . arp saddr ip @addresses4 accept
+//!     <Ethernet and IPv4> iifname . arp saddr ether @macs arp saddr ip 0.0.0.0 accept
 //!     counter drop
 //!   }
 //!   chain verify_ip6 {
+//!     meta l4proto icmpv6 goto verify_icmp6
+//!     udp sport 547 counter drop
+//!     udp dport 546 counter drop
+//!     iifname . ip6 saddr != @addresses6 counter drop
+//!   }
+//!   chain verify_icmp6 {
 //!     icmpv6 type 134 counter drop
 //!     icmpv6 type 137 counter drop
 //!     icmpv6 type 130 counter drop
-//!     udp sport 547 counter drop
-//!     udp dport 546 counter drop
 //!     ip6 saddr :: ip6 daddr ff02::/16 icmpv6 type { 131, 135, 143 } accept
 //!     iifname . ip6 saddr != @addresses6 counter drop
 //!     icmpv6 type 135 goto verify_neighbour
-//!     icmpv6 type 136 iifname . icmpv6 taddr @addresses6 goto verify_neighbour
-//!     icmpv6 type 136 counter drop
-//!     accept
+//!     icmpv6 type 136 goto verify_target
+//!   }
+//!   chain verify_target {
+//!     iifname . <target> @ndp_targets goto verify_neighbour
+//!     counter drop
 //!   }
 //!   chain verify_neighbour {
 //!     ip6 length 24 accept                          no option
-//!     ip6 length 32 iifname . @th,208,48 @macs accept
+//!     ip6 length 32 iifname . <link-layer address> @ndp_macs accept
 //!     counter drop
 //!   }
 //! ```
-//!
-//! (`nft` prints a field as a raw payload, such as `@nh,64,128`, unless the same rule has matched the protocol.)
 //!
 //! Adding a port adds one element to each set, in one transaction. An IPv4 packet, the common case, costs one lookup.
 //!
@@ -79,29 +83,31 @@
 //! drop fragmented neighbour discovery (RFC 6980). VLAN-tagged frames count as neither IP nor ARP, and are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weft_nftables::builder::{accept, goto, is, is_protocol, link, network, rule, take, within};
-use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
+use weft_nftables::builder::{accept, goto, is_message, is_protocol, rule, within};
+use weft_nftables::ether_type::{ARP, IPV4, IPV6};
+use weft_nftables::field::{ARP_FORMAT, ARP_SADDR_ETHER, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IIFNAME, IP6_DADDR, IP6_LENGTH, IP6_SADDR, IP_SADDR, META_PROTOCOL, NDP_MAC, NDP_TARGET, TH_DPORT, TH_SPORT, concat};
+use weft_nftables::protocol::{ICMPV6, IGMP, UDP};
+use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
 use weft_problem::DropReason;
 
 use crate::MacAddr;
 use crate::drops::Blame;
-use crate::multicast::{IGMP, IGMP_QUERY, MLD_QUERY};
+use crate::multicast::{IGMP_QUERY, MLD_QUERY};
 
-/// EtherTypes.
-const IPV4: u16 = 0x0800;
-pub(super) const ARP: u16 = 0x0806;
-const IPV6: u16 = 0x86dd;
-/// `IPPROTO_UDP` and `IPPROTO_ICMPV6`.
-const UDP: u8 = 17;
-pub(super) const ICMPV6: u8 = 58;
 /// The ICMPv6 types of neighbour solicitations and advertisements, followed by the two valid message lengths in bytes:
 /// without options, and with a link-layer address option.
 const SOLICITATION: u8 = 135;
 pub(super) const ADVERTISEMENT: u8 = 136;
 const WITHOUT_OPTION: u16 = 24;
 const WITH_MAC: u16 = 32;
+/// The ICMPv6 types that only routers send (RFC 4861).
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const REDIRECT: u8 = 137;
+/// The UDP ports of the server and of the client.
+const DHCP: [u16; 2] = [67, 68];
+const DHCPV6: [u16; 2] = [547, 546];
 /// The ICMPv6 types of MLD reports, in version 1 (RFC 2710) and version 2 (RFC 3810).
 pub(super) const REPORT_V1: u8 = 131;
 const REPORT_V2: u8 = 143;
@@ -112,6 +118,8 @@ pub(super) const PORTS: &str = "ports";
 pub(super) const MACS: &str = "macs";
 const ADDRESSES4: &str = "addresses4";
 const ADDRESSES6: &str = "addresses6";
+const NDP_MACS: &str = "ndp_macs";
+const NDP_TARGETS: &str = "ndp_targets";
 
 /// The maximum length of an interface name, in bytes.
 const NAME_LIMIT: usize = 15;
@@ -129,7 +137,7 @@ pub struct SpoofCheck {
 /// a verified source address that is sent to a container or a bridge. Their MAC addresses start with `0a` and `0e`, so
 /// testing two bits of the destination is enough to exclude multicast and VXLAN devices.
 pub(super) fn shortcut() -> Rule {
-    let to_one_of_ours = vec![link(0, 1), Expression::Masked(vec![0x09]), is(&[0x08])];
+    let to_one_of_ours = ETHER_DADDR.has_bits([0x09, 0, 0, 0, 0, 0], [0x08, 0, 0, 0, 0, 0]);
     rule("own address, to a container or bridge", [to_one_of_ours, from_own_address()].concat())
 }
 
@@ -139,21 +147,18 @@ pub(super) fn ingress_rules() -> [Rule; 2] {
 }
 
 fn from_own_address() -> Vec<Expression> {
-    [of_type(IPV4), own_ipv4((Header::Link, 6), 12), vec![goto("verify_ip")]].concat()
+    let is_own = concat([IIFNAME, ETHER_SADDR, IP_SADDR], within(ADDRESSES4));
+    [ETHER_TYPE.is(IPV4), is_own, vec![goto("verify_ip")]].concat()
 }
 
 fn verify() -> Vec<Expression> {
-    vec![Expression::Meta(Meta::InterfaceIn), within(PORTS), goto("verify")]
+    vec![IIFNAME, within(PORTS), goto("verify")]
 }
 
 /// Returns the rule that applies anti-spoofing to frames sent to the reserved link-local group addresses, which bypass
 /// `prerouting`.
 pub(super) fn reserved() -> Rule {
-    let reserved = vec![
-        link(0, 6),
-        Expression::Masked(vec![0xff, 0xff, 0xff, 0xff, 0xff, 0xf0]),
-        is(&[0x01, 0x80, 0xc2, 0, 0, 0]),
-    ];
+    let reserved = ETHER_DADDR.has_bits([0xff, 0xff, 0xff, 0xff, 0xff, 0xf0], [0x01, 0x80, 0xc2, 0, 0, 0]);
     rule("port with a spoof check", [reserved, verify()].concat())
 }
 
@@ -164,6 +169,8 @@ pub(super) fn chains() -> BTreeMap<String, Chain> {
         ("verify_ip", ipv4()),
         ("verify_arp", arp()),
         ("verify_ip6", ipv6()),
+        ("verify_icmp6", icmpv6()),
+        ("verify_target", target()),
         ("verify_neighbour", neighbour()),
     ];
     chains.into_iter().map(|(name, rules)| (name.to_owned(), Chain { base: None, rules })).collect()
@@ -196,118 +203,97 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
         // Omit ports that use the MAC address of a VXLAN device, so that their frames never match the `shortcut` rule.
         spoof_checks().filter(|(_, spoof_check)| !spoof_check.mac.is_vxlan()).flat_map(of).collect()
     };
+    let macs = spoof_checks().map(|(name, check)| Element::InterfaceMac(name.clone(), check.mac.octets()));
     let sets = [
         (PORTS, Key::Interface, spoof_checks().map(|(name, _)| Element::Interface(name.clone())).collect()),
-        (
-            MACS,
-            Key::InterfaceMac,
-            spoof_checks()
-                .map(|(name, spoof_check)| Element::InterfaceMac(name.clone(), spoof_check.mac.octets()))
-                .collect(),
-        ),
+        (MACS, Key::InterfaceMac, macs.clone().collect()),
+        (NDP_MACS, Key::InterfaceNdpMac, macs.collect()),
         (ADDRESSES4, Key::InterfaceMacIpv4, addresses(true)),
         (ADDRESSES6, Key::InterfaceIpv6, addresses(false)),
+        (NDP_TARGETS, Key::InterfaceNdpTarget, addresses(false)),
     ];
     sets.into_iter().map(|(name, key, elements)| (name.to_owned(), Set::new(key, elements))).collect()
 }
 
 fn port() -> Vec<Rule> {
     let carries =
-        |ethertype, chain| rule("dispatch by EtherType", [of_type(ethertype), vec![goto(chain)]].concat());
+        |ethertype, chain| rule("dispatch by EtherType", [ETHER_TYPE.is(ethertype), vec![goto(chain)]].concat());
     vec![
         Blame::InputPort
-            .drop(DropReason::SpoofedMac, own(Header::Link, 6, 6, Expression::NotIn(MACS.to_owned()))),
+            .drop(DropReason::SpoofedMac, concat([IIFNAME, ETHER_SADDR], Expression::NotIn(MACS.to_owned()))),
         carries(ARP, "verify_arp"),
         carries(IPV6, "verify_ip6"),
-        Blame::InputPort.drop(DropReason::SpoofedIpv4, of_type(IPV4)),
+        Blame::InputPort.drop(DropReason::SpoofedIpv4, ETHER_TYPE.is(IPV4)),
         Blame::InputPort.drop(DropReason::NotIp, Vec::new()),
     ]
 }
 
 fn ipv4() -> Vec<Rule> {
-    vec![
-        Blame::InputPort.drop(DropReason::RogueDhcp, transport(UDP, 0, &67_u16.to_be_bytes())),
-        Blame::InputPort.drop(DropReason::RogueDhcp, transport(UDP, 2, &68_u16.to_be_bytes())),
-        Blame::InputPort.drop(DropReason::RogueQuerier, transport(IGMP, 0, &[IGMP_QUERY])),
-        accept("own address", Vec::new()),
-    ]
+    let [from_server, to_client] = dhcp_replies(DropReason::RogueDhcp, DHCP);
+    vec![from_server, to_client, Blame::InputPort.drop(DropReason::RogueQuerier, is_message(IGMP, IGMP_QUERY))]
+}
+
+/// Returns the rules that drop DHCP replies. The port is compared before the protocol, because that is cheaper.
+fn dhcp_replies(reason: DropReason, [server, client]: [u16; 2]) -> [Rule; 2] {
+    [TH_SPORT.is(server), TH_DPORT.is(client)].map(|port| Blame::InputPort.drop(reason, [port, is_protocol(UDP)].concat()))
 }
 
 fn arp() -> Vec<Rule> {
-    let form = || vec![network(0, 6), is(&ARP_FORM)];
-    let unspecified = vec![network(14, 4), is(&[0; 4])];
+    let is_arp = || [ETHER_TYPE.is(ARP), ARP_FORMAT.is(ARP_FORM)].concat();
+    let own_addresses = concat([IIFNAME, ARP_SADDR_ETHER, ARP_SADDR_IP], within(ADDRESSES4));
+    let own_mac = concat([IIFNAME, ARP_SADDR_ETHER], within(MACS));
     vec![
-        accept("own address", [form(), own_ipv4((Header::Network, 8), 14)].concat()),
-        accept("address probe", [form(), own(Header::Network, 8, 6, within(MACS)), unspecified].concat()),
+        accept("own address", [is_arp(), own_addresses].concat()),
+        accept("address probe", [is_arp(), own_mac, ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED)].concat()),
         Blame::InputPort.drop(DropReason::SpoofedArp, Vec::new()),
     ]
 }
 
 fn ipv6() -> Vec<Rule> {
-    let advertisement = || transport(ICMPV6, 0, &[ADVERTISEMENT]);
-    let verify = || vec![goto("verify_neighbour")];
-    let its_own = own(Header::Transport, 8, 16, within(ADDRESSES6));
+    let icmp = rule("ICMPv6", [is_protocol(ICMPV6), vec![goto("verify_icmp6")]].concat());
+    let [from_server, to_client] = dhcp_replies(DropReason::RogueDhcpv6, DHCPV6);
+    vec![icmp, from_server, to_client, spoofed_ipv6()]
+}
+
+fn spoofed_ipv6() -> Rule {
+    let is_foreign = concat([IIFNAME, IP6_SADDR], Expression::NotIn(ADDRESSES6.to_owned()));
+    Blame::InputPort.drop(DropReason::SpoofedIpv6, [META_PROTOCOL.is(IPV6), is_foreign].concat())
+}
+
+fn icmpv6() -> Vec<Rule> {
+    let is_type = |kind| is_message(ICMPV6, kind);
     let probe = |kind| {
-        let addresses = vec![network(8, 16), is(&[0; 16]), network(24, 2), is(&[0xff, 0x02])];
-        accept("address probe", [transport(ICMPV6, 0, &[kind]), addresses].concat())
+        let addresses = [IP6_SADDR.is(Ipv6Addr::UNSPECIFIED), IP6_DADDR.starts_with(&[0xff, 0x02])];
+        accept("address probe", [is_type(kind), META_PROTOCOL.is(IPV6), addresses.concat()].concat())
     };
     vec![
-        Blame::InputPort.drop(DropReason::RogueRouter, transport(ICMPV6, 0, &[134])),
-        Blame::InputPort.drop(DropReason::IcmpRedirect, transport(ICMPV6, 0, &[137])),
-        Blame::InputPort.drop(DropReason::RogueQuerier, transport(ICMPV6, 0, &[MLD_QUERY])),
-        Blame::InputPort.drop(DropReason::RogueDhcpv6, transport(UDP, 0, &547_u16.to_be_bytes())),
-        Blame::InputPort.drop(DropReason::RogueDhcpv6, transport(UDP, 2, &546_u16.to_be_bytes())),
+        Blame::InputPort.drop(DropReason::RogueRouter, is_type(ROUTER_ADVERTISEMENT)),
+        Blame::InputPort.drop(DropReason::IcmpRedirect, is_type(REDIRECT)),
+        Blame::InputPort.drop(DropReason::RogueQuerier, is_type(MLD_QUERY)),
         probe(SOLICITATION),
         probe(REPORT_V1),
         probe(REPORT_V2),
-        Blame::InputPort.drop(
-            DropReason::SpoofedIpv6,
-            own(Header::Network, 8, 16, Expression::NotIn(ADDRESSES6.to_owned())),
-        ),
-        rule("neighbour solicitation", [transport(ICMPV6, 0, &[SOLICITATION]), verify()].concat()),
-        rule("neighbour advertisement", [advertisement(), its_own, verify()].concat()),
-        Blame::InputPort.drop(DropReason::SpoofedNdp, advertisement()),
-        accept("own address", Vec::new()),
+        spoofed_ipv6(),
+        rule("neighbour solicitation", [is_type(SOLICITATION), vec![goto("verify_neighbour")]].concat()),
+        rule("neighbour advertisement", [is_type(ADVERTISEMENT), vec![goto("verify_target")]].concat()),
+    ]
+}
+
+/// Returns the rules that check the target of a neighbour advertisement.
+fn target() -> Vec<Rule> {
+    let is_own = concat([IIFNAME, NDP_TARGET], within(NDP_TARGETS));
+    vec![
+        rule("own target address", [is_own, vec![goto("verify_neighbour")]].concat()),
+        Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
     ]
 }
 
 /// Returns the rules that check the link-layer address option of a neighbour solicitation or advertisement.
 fn neighbour() -> Vec<Rule> {
-    let long = |length: u16| vec![network(4, 2), is(&length.to_be_bytes())];
+    let has_length = |length: u16| [META_PROTOCOL.is(IPV6), IP6_LENGTH.is(length)].concat();
     vec![
-        accept("no link-layer address option", long(WITHOUT_OPTION)),
-        accept("own MAC address", [long(WITH_MAC), own(Header::Transport, 26, 6, within(MACS))].concat()),
+        accept("no link-layer address option", has_length(WITHOUT_OPTION)),
+        accept("own MAC address", [has_length(WITH_MAC), concat([IIFNAME, NDP_MAC], within(NDP_MACS))].concat()),
         Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
     ]
-}
-
-/// Matches frames with this EtherType.
-fn of_type(ethertype: u16) -> Vec<Expression> {
-    vec![link(12, 2), is(&ethertype.to_be_bytes())]
-}
-
-/// Matches if the packet's MAC and IPv4 addresses, read at the given offsets, are allowed on the input port.
-fn own_ipv4((header, mac): (Header, u32), address: u32) -> Vec<Expression> {
-    vec![
-        Expression::Meta(Meta::InterfaceIn),
-        Expression::ConcatPayload { at: 16, header, offset: mac, length: 6 },
-        Expression::ConcatPayload { at: 24, header: Header::Network, offset: address, length: 4 },
-        within(ADDRESSES4),
-    ]
-}
-
-/// Looks up the pair (input port, header field) in a set. `lookup` is the lookup expression.
-fn own(header: Header, offset: u32, length: u32, lookup: Expression) -> Vec<Expression> {
-    vec![
-        Expression::Meta(Meta::InterfaceIn),
-        Expression::ConcatPayload { at: 16, header, offset, length },
-        lookup,
-    ]
-}
-
-/// Matches packets of the transport `protocol` that have `bytes` at `offset` in the transport header. The bytes are
-/// compared before the protocol, because that comparison is cheaper.
-pub(super) fn transport(protocol: u8, offset: u32, bytes: &[u8]) -> Vec<Expression> {
-    let length = u32::try_from(bytes.len()).expect("one byte or two");
-    [vec![take(Header::Transport, offset, length), is(bytes)], is_protocol(protocol)].concat()
 }

@@ -10,7 +10,7 @@
 //!     type filter hook postrouting priority -300; policy accept;
 //!     @nh,0,32 != 0x00010800 accept                          not ARP for Ethernet and IPv4
 //!     ether type != arp accept
-//!     @nh,32,32 != 0x06040001 accept                         not a request
+//!     arp operation != request accept
 //!     ether daddr != ff:ff:ff:ff:ff:ff accept
 //!     arp saddr ip 0.0.0.0 accept                            ARP probe (RFC 5227)
 //!     arp saddr ip . arp daddr ip @local accept              gratuitous ARP
@@ -34,23 +34,20 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use weft_nftables::builder::{accept, link, network, suppress};
-use weft_nftables::{Element, Expression, Header, Key, Meta, Rule, Set};
+use weft_nftables::builder::{accept, suppress, within};
+use weft_nftables::ether_type::ARP;
+use weft_nftables::field::{ARP_DADDR_IP, ARP_FORMAT, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_TYPE, OIFNAME, concat};
+use weft_nftables::{Element, Expression, Key, Rule, Set};
 
-use super::anti_spoofing::{ARP, ARP_FORM};
+use super::anti_spoofing::ARP_FORM;
 use crate::names::BridgeName;
 use crate::uplink::{Underlay, UplinkPort};
 
 /// The name of the nftables set of IPv4 addresses on this host.
 pub(super) const LOCAL: &str = "local";
 
-/// The offsets of the sender and target IPv4 addresses in an ARP packet.
-const SENDER: u32 = 14;
-const TARGET: u32 = 24;
 /// The ARP opcode of a request.
-const REQUEST: [u8; 2] = [0, 1];
-/// `IFNAMSIZ`: the size of an interface name in the kernel, in bytes.
-const INTERFACE: usize = 16;
+const REQUEST: u16 = 1;
 
 /// Returns the set of local addresses.
 pub(super) fn set(addresses: &BTreeSet<Ipv4Addr>) -> Set {
@@ -59,31 +56,21 @@ pub(super) fn set(addresses: &BTreeSet<Ipv4Addr>) -> Set {
 
 /// Returns the rules for the `postrouting` chain.
 pub(super) fn rules(bridge: &BridgeName) -> Vec<Rule> {
-    let (kinds, lengths) = ARP_FORM.split_at(4);
-    let with_target = |first| {
-        vec![
-            network(first, 4),
-            Expression::ConcatPayload { at: 4, header: Header::Network, offset: TARGET, length: 4 },
-        ]
-    };
+    let accept_arp = |why, conditions| accept(why, [ETHER_TYPE.is(ARP), conditions].concat());
+    let is_remote = concat([ARP_DADDR_IP, ARP_DADDR_IP], Expression::NotIn(LOCAL.to_owned()));
     let mut rules = vec![
-        accept("not ARP", vec![network(0, 4), Expression::IsNot(kinds.to_vec())]),
-        accept("not ARP", vec![link(12, 2), Expression::IsNot(ARP.to_be_bytes().to_vec())]),
-        accept("not an ARP request", vec![network(4, 4), Expression::IsNot([lengths, &REQUEST].concat())]),
-        accept("unicast", vec![link(0, 6), Expression::IsNot(vec![0xff; 6])]),
-        accept("address probe", vec![network(SENDER, 4), Expression::Is(vec![0; 4])]),
-        accept("gratuitous ARP", [with_target(SENDER), vec![Expression::In(LOCAL.to_owned())]].concat()),
-        accept(
-            "target is not local",
-            [with_target(TARGET), vec![Expression::NotIn(LOCAL.to_owned())]].concat(),
-        ),
+        accept("not ARP", vec![ARP_FORMAT.first(4), Expression::IsNot(ARP_FORM[..4].to_vec())]),
+        accept("not ARP", ETHER_TYPE.is_not(ARP)),
+        accept_arp("not an ARP request", ARP_OPERATION.is_not(REQUEST)),
+        accept("unicast", ETHER_DADDR.is_not([0xff; 6])),
+        accept_arp("address probe", ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED)),
+        accept_arp("gratuitous ARP", concat([ARP_SADDR_IP, ARP_DADDR_IP], within(LOCAL))),
+        accept_arp("target is not local", is_remote),
     ];
     // Match whole interface names, not a prefix. The prefix `weft-` would also match the uplinks of a bridge `weft-2`,
     // which may belong to another cluster with the same addresses.
     for uplink in [UplinkPort::Vxlan(Underlay::V4), UplinkPort::Sleeve, UplinkPort::Vxlan(Underlay::V6)] {
-        let mut name = bridge.uplink(uplink).into_bytes();
-        name.resize(INTERFACE, 0);
-        let leaves = vec![Expression::Meta(Meta::InterfaceOut), Expression::Is(name)];
+        let leaves = OIFNAME.is(bridge.uplink(uplink).as_str());
         rules.push(suppress("ARP request for a local container", leaves));
     }
     rules

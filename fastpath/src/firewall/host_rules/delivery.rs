@@ -33,12 +33,14 @@
 
 use std::collections::BTreeMap;
 
-use weft_nftables::builder::{accept, link, rule, suppress};
-use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set};
+use weft_nftables::builder::{accept, is_message, rule, suppress, within};
+use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, OIFNAME, concat};
+use weft_nftables::protocol::{ICMPV6, IGMP};
+use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
 
-use super::anti_spoofing;
+use super::{anti_spoofing, flood};
 use crate::MacAddr;
-use crate::multicast::{IGMP, IGMP_V1_REPORT, IGMP_V2_REPORT};
+use crate::multicast::{IGMP_V1_REPORT, IGMP_V2_REPORT};
 use crate::names::HOST_VETH_PREFIX;
 
 const CHAIN: &str = "deliver";
@@ -50,9 +52,6 @@ const TAKEN_OVER: &str = "taken_over";
 /// receives frames for that address for this long. Continued use refreshes the timeout every five minutes.
 const TAKEN_OVER_TIMEOUT: u64 = 900;
 
-/// The offsets of the two addresses in the Ethernet header.
-const DESTINATION: u32 = 0;
-const SOURCE: u32 = 6;
 
 /// The comment of the rules for flooded unicast frames that are addressed to a different container.
 const FOR_ANOTHER: &str = "unicast for another container";
@@ -72,8 +71,8 @@ pub(super) fn sets(unchecked: &BTreeMap<String, MacAddr>) -> [(String, Set); 3] 
 /// Returns the rule that adds a frame's input port and source MAC address to the `taken_over` set. It applies to ports
 /// without a spoof check, and only to MAC addresses that Weft assigns to containers.
 pub(super) fn remember_sender() -> Rule {
-    let remember = port_and_mac(Meta::InterfaceIn, SOURCE, Expression::UpdateSet(TAKEN_OVER.to_owned()));
-    rule("record taken-over MAC address", [given_by_weft(SOURCE), remember].concat())
+    let remember = concat([IIFNAME, ETHER_SADDR], Expression::UpdateSet(TAKEN_OVER.to_owned()));
+    rule("record taken-over MAC address", [given_by_weft(ETHER_SADDR), remember].concat())
 }
 
 /// Returns the rule that jumps to [`chain`] for frames that leave by a local port.
@@ -81,44 +80,33 @@ pub(super) fn dispatch() -> Rule {
     let to_container = Expression::Is(HOST_VETH_PREFIX.into());
     rule(
         "to a local port",
-        vec![Expression::Meta(Meta::InterfaceOut), to_container, Expression::Jump(CHAIN.to_owned())],
+        vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())],
     )
 }
 
 /// Returns the name and the rules of the chain that filters frames leaving by a local port.
 pub(super) fn chain() -> (String, Chain) {
-    let port_in = |set: &str| vec![Expression::Meta(Meta::InterfaceOut), Expression::In(set.to_owned())];
     let receiver_in =
-        |set: &str| port_and_mac(Meta::InterfaceOut, DESTINATION, Expression::In(set.to_owned()));
+        |set: &str| concat([OIFNAME, ETHER_DADDR], within(set));
     let report = |protocol, kind| {
-        let is_report = anti_spoofing::transport(protocol, 0, &[kind]);
-        suppress("report of another group member", [is_report, port_in(anti_spoofing::PORTS)].concat())
+        let is_report = is_message(protocol, kind);
+        suppress("report of another group member", [is_report, OIFNAME.within(anti_spoofing::PORTS)].concat())
     };
     let rules = vec![
         accept("own address", receiver_in(anti_spoofing::MACS)),
         report(IGMP, IGMP_V1_REPORT),
         report(IGMP, IGMP_V2_REPORT),
-        report(anti_spoofing::ICMPV6, anti_spoofing::REPORT_V1),
-        accept("multicast", vec![link(DESTINATION, 1), Expression::Masked(vec![1]), Expression::Is(vec![1])]),
-        suppress(FOR_ANOTHER, port_in(anti_spoofing::PORTS)),
+        report(ICMPV6, anti_spoofing::REPORT_V1),
+        accept("multicast", flood::is_multicast()),
+        suppress(FOR_ANOTHER, OIFNAME.within(anti_spoofing::PORTS)),
         accept("own address", receiver_in(UNCHECKED_MACS)),
         accept("taken-over MAC address", receiver_in(TAKEN_OVER)),
-        suppress(FOR_ANOTHER, [given_by_weft(DESTINATION), port_in(UNCHECKED)].concat()),
+        suppress(FOR_ANOTHER, [given_by_weft(ETHER_DADDR), OIFNAME.within(UNCHECKED)].concat()),
     ];
     (CHAIN.to_owned(), Chain { base: None, rules })
 }
 
-/// Matches if the MAC address at `offset` is one that Weft assigns to containers.
-fn given_by_weft(offset: u32) -> Vec<Expression> {
-    vec![link(offset, 2), Expression::Is(MacAddr::CONTAINER_PREFIX.to_vec())]
-}
-
-/// Builds a set key from the port name and the MAC address at `offset`. `then` is the set lookup or update that uses
-/// the key.
-fn port_and_mac(port: Meta, offset: u32, then: Expression) -> Vec<Expression> {
-    vec![
-        Expression::Meta(port),
-        Expression::ConcatPayload { at: 16, header: Header::Link, offset, length: 6 },
-        then,
-    ]
+/// Matches if a MAC address is one that Weft assigns to containers.
+fn given_by_weft(mac: Field) -> Vec<Expression> {
+    mac.starts_with(&MacAddr::CONTAINER_PREFIX)
 }

@@ -11,12 +11,13 @@
 //! ```
 //!
 //! Network policies are known only on a container's own host, so an isolated container must not query the DNS server of
-//! another host. The rules do not match on the EtherType, because a VLAN tag would hide it.
+//! another host. The rules also match behind a VLAN tag.
 
 use std::net::Ipv4Addr;
 
-use weft_nftables::builder::network;
-use weft_nftables::{Expression, Limit, Meta, Rule};
+use weft_nftables::ether_type::IPV4;
+use weft_nftables::field::{IIFNAME, IP_DADDR, META_PROTOCOL};
+use weft_nftables::{Expression, Limit, Rule};
 use weft_problem::DropReason;
 
 use crate::drops::Blame;
@@ -27,15 +28,12 @@ pub(super) const CLIENTS: &str = "dns_clients";
 
 /// How many packets a port may send at once. They must fit into the server's socket buffer.
 const BURST: u32 = 2_000;
-/// The offset of the destination address in the IPv4 header.
-const DESTINATION: u32 = 16;
 
 /// Returns the rules for the `input` chain.
 pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32) -> [Rule; 2] {
     let limit = Limit { packets: per_second.into(), seconds: 1, burst: BURST };
     let from_port = |condition| {
-        let to_server = Expression::Is(name_server.octets().to_vec());
-        vec![network(DESTINATION, 4), to_server, Expression::Meta(Meta::InterfaceIn), condition]
+        [META_PROTOCOL.is(IPV4), IP_DADDR.is(name_server), vec![IIFNAME, condition]].concat()
     };
     [
         Blame::InputPort.drop(DropReason::RemoteDnsQuery, from_port(Expression::Is(bridge.uplinks()))),

@@ -27,12 +27,13 @@
 //! A GSO frame becomes up to 128 datagrams after this hook, and nftables cannot read how many. A frame that is too long
 //! to be one packet is therefore charged as that many.
 
-use weft_nftables::builder::{goto, is, link, rule, within};
-use weft_nftables::{Chain, Element, Expression, Header, Key, Limit, Meta, Rule, Set};
+use weft_nftables::builder::{goto, rule, within};
+use weft_nftables::ether_type::ARP;
+use weft_nftables::field::{ETHER_DADDR, ETHER_TYPE, IIFNAME, concat};
+use weft_nftables::{Chain, Element, Expression, Key, Limit, Meta, Rule, Set};
 use weft_problem::DropReason;
 
 use super::PortLimits;
-use super::anti_spoofing::ARP;
 use crate::drops::Blame;
 
 const CHAIN: &str = "flood";
@@ -72,7 +73,13 @@ const SOLICITED_NODES: [u8; 3] = [0x33, 0x33, 0xff];
 /// Returns the rule that applies the limits to broadcast and multicast frames.
 pub(super) fn dispatch() -> Rule {
     let jump = Expression::Jump(CHAIN.to_owned());
-    rule("broadcast or multicast", vec![link(0, 1), Expression::Masked(vec![1]), is(&[1]), jump])
+    rule("broadcast or multicast", [is_multicast(), vec![jump]].concat())
+}
+
+/// Matches broadcast and multicast frames.
+pub(super) fn is_multicast() -> Vec<Expression> {
+    const GROUP_BIT: [u8; 6] = [1, 0, 0, 0, 0, 0];
+    ETHER_DADDR.has_bits(GROUP_BIT, GROUP_BIT)
 }
 
 pub(super) fn sets() -> [(String, Set); 8] {
@@ -95,17 +102,13 @@ pub(super) fn sets() -> [(String, Set); 8] {
 pub(super) fn chains(limits: PortLimits, mtu: u32) -> [(String, Chain); 5] {
     let classify = vec![
         rule("GSO", [is_longer_than(mtu), vec![goto(GSO_CHAIN)]].concat()),
-        rule("control protocol", vec![link(0, 6), within(CONTROL), goto(CONTROL_CHAIN)]),
-        rule("ARP", vec![link(12, 2), is(&ARP.to_be_bytes()), goto(ARP_CHAIN)]),
-        rule("neighbour solicitation", vec![link(0, 3), is(&SOLICITED_NODES), goto(ARP_CHAIN)]),
+        rule("control protocol", vec![ETHER_DADDR, within(CONTROL), goto(CONTROL_CHAIN)]),
+        rule("ARP", [ETHER_TYPE.is(ARP), vec![goto(ARP_CHAIN)]].concat()),
+        rule("neighbour solicitation", [ETHER_DADDR.starts_with(&SOLICITED_NODES), vec![goto(ARP_CHAIN)]].concat()),
         rule("data", vec![goto(DATA_CHAIN)]),
     ];
-    let control = vec![
-        port(),
-        Expression::ConcatPayload { at: 16, header: Header::Link, offset: 0, length: 6 },
-        Expression::OverRate(CONTROL_RATES.to_owned(), CONTROL_LIMIT),
-        goto(DATA_CHAIN),
-    ];
+    let over_budget = Expression::OverRate(CONTROL_RATES.to_owned(), CONTROL_LIMIT);
+    let control = [concat([IIFNAME, ETHER_DADDR], over_budget), vec![goto(DATA_CHAIN)]].concat();
     // A container that connects to thousands of others starts with as many requests. The bridge answers most of them by
     // proxy ARP, but this hook cannot know which.
     let arp = exceeds(ARP_RATES, limits.arp, limits.arp.saturating_mul(10));
@@ -132,18 +135,18 @@ fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -
     let broadcast_rate = limits.broadcast.div_ceil(packets);
     let multicast_rate = limits.multicast.div_ceil(packets);
     let storm = [
-        vec![link(0, 6), is(&[0xff; 6])],
+        ETHER_DADDR.is([0xff; 6]),
         // The burst is small, because a storm passes unchecked until it is used up.
         exceeds(broadcasts, broadcast_rate, broadcast_rate.div_ceil(3)),
-        vec![port(), Expression::UpdateSet(STORMS.to_owned())],
+        vec![IIFNAME, Expression::UpdateSet(STORMS.to_owned())],
     ];
     let multicast = [
-        vec![link(0, 6), Expression::IsNot(vec![0xff; 6])],
+        ETHER_DADDR.is_not([0xff; 6]),
         exceeds(multicasts, multicast_rate, multicast_rate),
     ];
     vec![
         rule("detect a storm", storm.concat()),
-        Blame::InputPort.drop(DropReason::BroadcastLimit, vec![port(), within(STORMS)]),
+        Blame::InputPort.drop(DropReason::BroadcastLimit, IIFNAME.within(STORMS)),
         Blame::InputPort.drop(DropReason::MulticastLimit, multicast.concat()),
     ]
 }
@@ -151,11 +154,7 @@ fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -
 /// Matches if the input port exceeds a rate. The named set holds a token bucket for each port.
 fn exceeds(set: &str, per_second: u32, burst: u32) -> Vec<Expression> {
     vec![
-        port(),
+        IIFNAME,
         Expression::OverRate(set.to_owned(), Limit { packets: per_second.into(), seconds: 1, burst }),
     ]
-}
-
-fn port() -> Expression {
-    Expression::Meta(Meta::InterfaceIn)
 }

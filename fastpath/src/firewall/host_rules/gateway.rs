@@ -26,14 +26,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, goto, is, is_protocol, link, network, rule, take, within,
-};
-use weft_nftables::{Chain, Element, Expression, Family, Header, Key, Meta, Rule, Set, Table};
-use weft_nftables::{TableChange, TableId};
+use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_message, rule};
+use weft_nftables::ether_type::{ARP, IPV4, IPV6};
+use weft_nftables::field::{ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP6_SADDR, IP_SADDR, META_PROTOCOL, NDP_TARGET};
+use weft_nftables::protocol::ICMPV6;
+use weft_nftables::{Chain, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
-use super::anti_spoofing::{self, ADVERTISEMENT, ICMPV6, SpoofCheck};
+use super::anti_spoofing::{self, ADVERTISEMENT, SpoofCheck};
 use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
 use crate::policy::secondary::GatewayBridge;
@@ -46,11 +46,9 @@ const DOCKER_VETH: &str = "veth";
 const KNOWN: &str = "known";
 const UNKNOWN: &str = "unknown";
 const TAKEN: &str = "taken";
+const TAKEN_TARGETS: &str = "taken-targets";
+const ADVERTISED: &str = "advertised";
 const GATEWAY: &str = "gateway";
-/// The offsets of the IP addresses in an ARP packet, and of the target in a neighbour advertisement.
-const ARP_SENDER: u32 = 14;
-const ARP_TARGET: u32 = 24;
-const NDP_TARGET: u32 = 8;
 
 /// Adds the spoof checks of these ports to the table for secondary interfaces.
 pub(super) fn add_checks(mut table: Table, checks: &BTreeMap<String, SpoofCheck>) -> Table {
@@ -104,33 +102,31 @@ fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_pe
         let own = taken.iter().copied().filter(|address| IpVersion::of(*address) == ip);
         sets.insert(ip.name(TAKEN), Set::new(ip.key(), own.map(Element::Address).collect()));
     }
-    let port = || Expression::Meta(Meta::InterfaceIn);
+    let targets = taken.iter().copied().filter(IpAddr::is_ipv6).map(Element::Address);
+    sets.insert(TAKEN_TARGETS.to_owned(), Set::new(Key::NdpTarget, targets.collect()));
     let is_unknown =
-        vec![port(), is(DOCKER_VETH.as_bytes()), port(), Expression::NotIn(KNOWN.to_owned()), goto(UNKNOWN)];
+        vec![IIFNAME, is(DOCKER_VETH.as_bytes()), IIFNAME, Expression::NotIn(KNOWN.to_owned()), goto(UNKNOWN)];
+    let advertised = Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
     let chains = [
         ("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, vec![rule("unknown port", is_unknown)])),
         (UNKNOWN.to_owned(), Chain { base: None, rules: unknown() }),
+        (ADVERTISED.to_owned(), Chain { base: None, rules: vec![advertised] }),
     ];
     let flags = if bridge.supports_table_owner { Table::FLAG_OWNER } else { 0 };
     with_counters(Table { flags, chains: chains.into(), sets })
 }
 
 fn unknown() -> Vec<Rule> {
-    let is_taken = |why, kind: Vec<Expression>, address, ip: IpVersion| {
-        Blame::InputPort.drop(why, [kind, vec![address, within(&ip.name(TAKEN))]].concat())
+    // A VLAN tag would hide `ETHER_TYPE`.
+    let is_taken = |why, kind: u16, address: Field, ip: IpVersion| {
+        Blame::InputPort.drop(why, [META_PROTOCOL.is(kind), address.within(&ip.name(TAKEN))].concat())
     };
-    // Match the start of the header and not the EtherType, which a VLAN tag would hide.
-    let is_version = |first: u8| vec![network(0, 1), Expression::Masked(vec![0xf0]), is(&[first])];
-    let is_arp = || vec![network(2, 4), is(&anti_spoofing::ARP_FORM[2..])];
-    let advertisement =
-        [is_version(0x60), is_protocol(ICMPV6), vec![take(Header::Transport, 0, 1), is(&[ADVERTISEMENT])]];
-    let advertised = take(Header::Transport, NDP_TARGET, 16);
     vec![
-        Blame::InputPort.drop(DropReason::SpoofedMac, vec![link(6, 6), within(TAKEN)]),
-        is_taken(DropReason::SpoofedIpv4, is_version(0x40), IpVersion::V4.source(), IpVersion::V4),
-        is_taken(DropReason::SpoofedArp, is_arp(), network(ARP_SENDER, 4), IpVersion::V4),
-        is_taken(DropReason::SpoofedIpv6, is_version(0x60), IpVersion::V6.source(), IpVersion::V6),
-        is_taken(DropReason::SpoofedNdp, advertisement.concat(), advertised, IpVersion::V6),
-        drop(DropReason::AwaitingPermit, [is_arp(), vec![network(ARP_TARGET, 4), within(GATEWAY)]].concat()),
+        Blame::InputPort.drop(DropReason::SpoofedMac, ETHER_SADDR.within(TAKEN)),
+        is_taken(DropReason::SpoofedIpv4, IPV4, IP_SADDR, IpVersion::V4),
+        is_taken(DropReason::SpoofedArp, ARP, ARP_SADDR_IP, IpVersion::V4),
+        is_taken(DropReason::SpoofedIpv6, IPV6, IP6_SADDR, IpVersion::V6),
+        rule("neighbour advertisement", [is_message(ICMPV6, ADVERTISEMENT), vec![goto(ADVERTISED)]].concat()),
+        drop(DropReason::AwaitingPermit, [META_PROTOCOL.is(ARP), ARP_DADDR_IP.within(GATEWAY)].concat()),
     ]
 }

@@ -34,8 +34,9 @@
 //! minutes, which is also the FDB ageing time. A port therefore never has more than twice the configured number of
 //! addresses.
 
-use weft_nftables::builder::{Hook, accept, link, rule};
-use weft_nftables::{Expression, Header, Key, Limit, Meta, Rule, Set, Table};
+use weft_nftables::builder::{Hook, accept, rule, within};
+use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
+use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
 use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns, flood};
@@ -86,17 +87,17 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
 
 /// Returns the rules for every local port, with or without a spoof check.
 fn every_port(bridge: &BridgeName) -> Vec<Rule> {
-    let uplink = vec![Expression::Meta(Meta::InterfaceIn), Expression::Is(bridge.uplinks())];
+    let uplink = vec![IIFNAME, Expression::Is(bridge.uplinks())];
     let group = vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())];
-    let device = |offset| vec![link(offset, 2), Expression::Is(MacAddr::VXLAN_PREFIX.to_vec())];
-    let other_port = vec![Expression::Meta(Meta::InterfaceIn), Expression::IsNot(HOST_VETH_PREFIX.into())];
+    let device = |mac: Field| mac.starts_with(&MacAddr::VXLAN_PREFIX);
+    let other_port = vec![IIFNAME, Expression::IsNot(HOST_VETH_PREFIX.into())];
     vec![
         accept("not a container port", other_port),
         anti_spoofing::shortcut(),
         accept("uplink", uplink),
         accept("not a Weft interface", group),
-        Blame::InputPort.drop(DropReason::FromVxlanMac, device(6)),
-        Blame::InputPort.drop(DropReason::ToVxlanMac, device(0)),
+        Blame::InputPort.drop(DropReason::FromVxlanMac, device(ETHER_SADDR)),
+        Blame::InputPort.drop(DropReason::ToVxlanMac, device(ETHER_DADDR)),
         flood::dispatch(),
     ]
 }
@@ -104,20 +105,17 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
 /// Returns the rules that limit how many source MAC addresses a port may use. They apply only to ports without a spoof
 /// check.
 fn senders(limits: PortLimits) -> [Rule; 4] {
-    let sender = || {
-        let mac = Expression::ConcatPayload { at: 16, header: Header::Link, offset: 6, length: 6 };
-        vec![Expression::Meta(Meta::InterfaceIn), mac]
-    };
+    let sender = |operation| concat([IIFNAME, ETHER_SADDR], operation);
     let packets = limits.macs.div_ceil(AGEING_MINUTES).into();
     let limit = Limit { packets, seconds: 60, burst: limits.macs };
-    let above = vec![Expression::Meta(Meta::InterfaceIn), Expression::OverRate(NEWCOMERS.to_owned(), limit)];
+    let above = vec![IIFNAME, Expression::OverRate(NEWCOMERS.to_owned(), limit)];
     [
         accept(
             "own MAC address",
-            [sender(), vec![Expression::In(delivery::UNCHECKED_MACS.to_owned())]].concat(),
+            sender(within(delivery::UNCHECKED_MACS)),
         ),
-        accept("known MAC address", [sender(), vec![Expression::In(SENDERS.to_owned())]].concat()),
+        accept("known MAC address", sender(within(SENDERS))),
         Blame::InputPort.drop(DropReason::MacLimit, above),
-        rule("new MAC address", [sender(), vec![Expression::UpdateSet(SENDERS.to_owned())]].concat()),
+        rule("new MAC address", sender(Expression::UpdateSet(SENDERS.to_owned()))),
     ]
 }

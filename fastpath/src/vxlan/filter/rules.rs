@@ -79,10 +79,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, network, octets, rule, take, within,
-};
-use weft_nftables::{Chain, Element, Expression, Header, Key, Meta, Rule, Set, Table};
+use weft_nftables::builder::{Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within};
+use weft_nftables::field::{IP6_NEXTHDR, IP_DADDR, IP_SADDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{Chain, Element, Expression, Key, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
 use super::{Filter, inbound};
@@ -93,9 +93,6 @@ use crate::vxlan::SOURCE_PORTS;
 /// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
 const PRIORITY: i32 = -300;
 
-/// `IPPROTO_TCP` and `IPPROTO_UDP`.
-const TCP: u8 = 6;
-const UDP: u8 = 17;
 
 const MESH_TCP: &str = "mesh_tcp";
 const MESH_UDP: &str = "mesh_udp";
@@ -160,9 +157,10 @@ fn by_family(addresses: &BTreeSet<IpAddr>) -> [BTreeSet<Element>; 2] {
 }
 
 fn prerouting() -> Chain {
-    // The offsets of the destination and source addresses in the IPv4 header.
-    let rules = [16, 12].map(|offset| {
-        let conditions = [vec![network(offset, 1), is(&[127])], IpVersion::V4.only(), from_ours()];
+    let rules = [IP_DADDR, IP_SADDR].map(|address| {
+        // The first match is the cheapest way to end the rule. It is repeated where `nft` can name its field.
+        let is_loopback = address.starts_with(&[127]);
+        let conditions = [is_loopback.clone(), IpVersion::V4.only(), is_loopback, from_ours()];
         Blame::Source.drop(DropReason::LoopbackAddress, conditions.concat())
     });
     Hook::Prerouting.filter(PRIORITY, rules.into())
@@ -173,7 +171,7 @@ fn input(filter: &Filter) -> Chain {
     let Some(number) = filter.vxlan_port else { return Hook::Input.filter(PRIORITY, vec![from_container]) };
     let stranger = drop(
         DropReason::NotFromPeer,
-        [vec![destination_port(), is(&number.to_be_bytes())], is_protocol(UDP)].concat(),
+        [TH_DPORT.is(number), is_protocol(UDP)].concat(),
     );
     Hook::Input.filter(PRIORITY, [from_peers(filter), vec![from_container, stranger]].concat())
 }
@@ -236,11 +234,10 @@ fn forward(filter: &Filter) -> Chain {
 
 /// Returns the rules that find the packets which could become VXLAN, whatever their protocol and ports.
 fn like_vxlan() -> Vec<Rule> {
-    // The flags and reserved bytes that follow the UDP header (RFC 7348).
-    let flags = vec![take(Header::Transport, 8, 4), is(&[8, 0, 0, 0]), goto(DISGUISED)];
+    let flags = [VXLAN_FLAGS.is([8, 0, 0, 0]), vec![goto(DISGUISED)]].concat();
     let mut rules = vec![rule("like VXLAN", flags)];
     for next in EXTENSION_HEADERS {
-        let is_next = vec![network(6, 1), is(&[next]), goto(DISGUISED)];
+        let is_next = vec![IP6_NEXTHDR, is(&[next]), goto(DISGUISED)];
         rules.push(rule("extension header", [IpVersion::V6.only(), is_next].concat()));
     }
     rules
@@ -251,13 +248,7 @@ fn disguised() -> Chain {
     for (version, sources) in SOURCES {
         let from_peer = vec![version.source(), within(sources)];
         rules.push(accept("from a peer", [not_ours(), version.only(), from_peer].concat()));
-        let write = match version {
-            IpVersion::V4 => Expression::SetTtl,
-            IpVersion::V6 => {
-                Expression::Write { header: Header::Network, offset: ttl_offset(version), length: 1 }
-            }
-        };
-        let lower = vec![Expression::Value(vec![LOW_TTL]), write];
+        let lower = version.ttl().set(LOW_TTL);
         rules.push(rule("not VXLAN of this host", [version.only(), has_high_ttl(version), lower].concat()));
     }
     Chain { base: None, rules }
@@ -265,17 +256,12 @@ fn disguised() -> Chain {
 
 /// Matches packets whose TTL or hop limit is above [`LOW_TTL`].
 fn has_high_ttl(version: IpVersion) -> Vec<Expression> {
-    vec![network(ttl_offset(version), 1), Expression::Masked(vec![!LOW_TTL]), Expression::IsNot(vec![0])]
-}
-
-fn ttl_offset(version: IpVersion) -> u32 {
-    if version == IpVersion::V4 { 8 } else { 7 }
+    vec![version.ttl(), Expression::Masked(vec![!LOW_TTL]), Expression::IsNot(vec![0])]
 }
 
 /// Matches packets from the source ports of VXLAN devices.
 fn source_port() -> Vec<Expression> {
-    let taken = Expression::Payload { header: Header::Transport, offset: 0, length: 2 };
-    vec![taken, Expression::Masked(SOURCE_MASK.to_be_bytes().to_vec()), is(&SOURCE_BITS.to_be_bytes())]
+    TH_SPORT.has_bits(SOURCE_MASK, SOURCE_BITS)
 }
 
 /// Matches packets that arrive on one of our interfaces.
