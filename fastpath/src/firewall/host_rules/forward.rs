@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use weft_nftables::{Expression, Meta, Rule};
+use weft_nftables::{CtKey, Expression, Meta, Rule};
 
 use super::HostRules;
 use crate::names::BridgeName;
@@ -147,16 +147,30 @@ impl Accept {
     /// Both rules.
     pub const ALL: [Self; 2] = [Self::FromBridge, Self::Replies];
 
-    /// Returns the rule for nftables, in a form that `iptables-nft` can also parse.
-    pub(crate) fn rule(self, bridge: &BridgeName) -> Rule {
+    /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native), `iptables-nft` can parse it too.
+    pub(crate) fn rule(self, bridge: &BridgeName, is_native: bool) -> Rule {
         // Include the trailing NUL, so that the whole name is compared and not a prefix.
         let name = Expression::Is([bridge.as_str().as_bytes(), &[0]].concat());
         let mut expressions = match self {
             Self::FromBridge => vec![Expression::Meta(Meta::InterfaceIn), name],
+            Self::Replies if is_native => vec![
+                Expression::Meta(Meta::InterfaceOut),
+                name,
+                Expression::Ct(CtKey::Status),
+                Expression::Masked(KNOWN_STATUS.to_ne_bytes().into()),
+                Expression::IsNot(vec![0; 4]),
+            ],
             Self::Replies => vec![Expression::Meta(Meta::InterfaceOut), name, Expression::Established],
         };
         expressions.extend([Expression::Counter, Expression::Accept]);
         Rule { expressions: expressions.into(), comment: mark(bridge).into() }
+    }
+
+    /// Whether a chain with these rules has a `ct` match of another program, which iptables does not write. The host
+    /// may then lack iptables, without which `nft` cannot save a match of iptables.
+    pub(crate) fn is_native(rules: &[(u64, Rule)]) -> bool {
+        let foreign = rules.iter().filter(|(_, rule)| !rule.comment.starts_with(MARK));
+        foreign.flat_map(|(_, rule)| rule.expressions.iter()).any(|part| matches!(part, Expression::Ct(_)))
     }
 
     /// Returns the rule as `iptables -S` prints it.
@@ -172,6 +186,9 @@ impl Accept {
         words.into_iter().chain(end).map(str::to_owned).collect()
     }
 }
+
+/// `ct status expected,confirmed,dnat`: the connection is related to another, was accepted before, or is DNATed.
+const KNOWN_STATUS: u32 = 1 | 1 << 3 | 1 << 5;
 
 /// The tag in the comment of our rules. The name of the bridge follows it.
 const MARK: &str = "weft/";

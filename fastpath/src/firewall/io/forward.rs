@@ -110,8 +110,9 @@ impl ForwardChains {
 
     /// Classifies the rules of an nftables chain.
     fn classify(&self, found: FoundChain) -> ForwardChain {
+        let is_native = Accept::is_native(&found.rules);
         let rules = found.rules.into_iter().map(|(handle, rule)| {
-            let accept = Accept::ALL.into_iter().find(|accept| accept.rule(&self.bridge) == rule);
+            let accept = Accept::ALL.into_iter().find(|accept| accept.rule(&self.bridge, is_native) == rule);
             let found = RuleKind::new(&self.bridge, &rule.comment, accept, rule.drops_everything());
             (Locator::Handle(handle), found)
         });
@@ -128,11 +129,12 @@ impl ForwardChains {
     }
 
     fn write_nftables(&self, chain: &ForeignChain, changes: &[ForwardChange]) -> Result<(), Error> {
+        let is_native = chain.read()?.is_some_and(|found| Accept::is_native(&found.rules));
         let (mut remove, mut insert, mut end) = (Vec::new(), Vec::new(), None);
         for change in changes {
             match change {
                 ForwardChange::Insert { accept, before, .. } => {
-                    insert.push(accept.rule(&self.bridge));
+                    insert.push(accept.rule(&self.bridge, is_native));
                     if let Some(Locator::Handle(handle)) = before {
                         end = Some(*handle);
                     }
