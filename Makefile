@@ -188,9 +188,9 @@ e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `wef
 	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
 	  test $(TESTED) --test=podman
 
-e2e-docker-13: tested ### the policy tests with Docker, on the Docker of Debian 13
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli"]' \
-	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker
+e2e-docker-13: tested ### the tests of policies with Docker and of saved rules, on the Docker and nft of Debian 13
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli nftables"]' \
+	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker saved_rules
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine

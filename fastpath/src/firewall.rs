@@ -5,6 +5,7 @@
 //! conntrack_limits  conntrack limits for each container
 //! invalid           protects translated connections from packets that conntrack calls invalid
 //! tables            the list of Weft's tables, in the order in which they are written
+//! saved             copies of those tables in the host's saved ruleset
 //! diagnosis         finds the chains of other programs that drop Weft's packets
 //! io                reads and writes the tables, and deletes stale conntrack entries
 //! ```
@@ -14,4 +15,5 @@ pub mod diagnosis;
 pub mod host_rules;
 mod invalid;
 pub(crate) mod io;
+mod saved;
 pub(crate) mod tables;

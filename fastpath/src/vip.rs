@@ -40,8 +40,6 @@ pub struct DesiredVips {
     pub egress: BTreeMap<IpAddr, Egress>,
     /// The bridges of other programs on which our containers have ports.
     pub other_bridges: BTreeSet<String>,
-    /// Whether the kernel supports nftables tables that are deleted when the router exits.
-    pub supports_table_owner: bool,
     /// The interfaces that must forward IPv6.
     pub forwarding6: BTreeSet<String>,
 }
@@ -101,8 +99,6 @@ pub struct Nics {
     pub can_forward6: bool,
     /// Whether new interfaces get strict reverse path filtering (`rp_filter` is 1).
     pub has_strict_filter: bool,
-    /// Whether the kernel can delete a table when its owning process exits (`NFT_TABLE_F_OWNER`, Linux 5.12).
-    pub supports_table_owner: bool,
 }
 
 /// A NIC, VLAN, bond or bridge that can carry VIPs.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::netns::Netns;
 
@@ -73,6 +73,23 @@ pub fn bridge(netns: &Netns, words: &str) -> Result<()> {
 pub fn nft(netns: &Netns, rules: &str) -> Result<String> {
     let mut nft = Command::new("nft");
     netns.execute(nft.args(["-f", "-"]), rules, Duration::from_secs(10))?.success("nft")
+}
+
+/// Checks that `nft` names the fields of all rules, and that a host which has just booted can load what it prints.
+///
+/// # Errors
+/// When a rule has an unexpected offset, or `nft` fails.
+pub fn check_saved_ruleset(netns: &Netns) -> Result<()> {
+    // Four fields for which `nft` has no name, and three matches that come before the protocol's because they are cheaper.
+    const UNNAMED: [&str; 7] =
+        ["@th,64,128", "@th,208,48", "@th,64,32", "@nh,368,8", "@nh,0,32", "@nh,96,8", "@nh,128,8"];
+    let saved = nft(netns, "list ruleset\n")?;
+    let is_offset = |word: &str| word.starts_with('@') && word.contains(',') && !UNNAMED.contains(&word);
+    let illegible: Vec<_> = saved.lines().filter(|line| line.split_whitespace().any(is_offset)).collect();
+    ensure!(illegible.is_empty(), "these rules must match the protocol first: {illegible:#?}");
+    let mut boot = Command::new("unshare");
+    let boot = boot.args(["--net", "nft", "-f", "-"]);
+    netns.execute(boot, &saved, Duration::from_secs(10))?.success("nft").map(drop)
 }
 
 /// Drops incoming packets that match an nftables expression, in a table that Weft does not own.

@@ -23,10 +23,23 @@ use crate::wire::Attributes;
 const ATTEMPTS: usize = 16;
 /// Maximum number of read-and-apply rounds before [`Connection::converge`] gives up.
 const ROUNDS: usize = 4;
+/// `NFT_TABLE_F_OWNER` (Linux 5.12): only one socket can change the table, which is deleted when that socket closes.
+const FLAG_OWNER: u32 = 2;
 /// `NFT_TABLE_F_PERSIST` (Linux 6.9): an owned table stays when its owner exits, and any process may then change it.
 const FLAG_PERSIST: u32 = 4;
 /// The flags of a protected table.
-const PROTECTED: u32 = Table::FLAG_OWNER | FLAG_PERSIST;
+const PROTECTED: u32 = FLAG_OWNER | FLAG_PERSIST;
+
+/// Who may change a table. `nft flush ruleset` skips an owned table, and `nft` cannot load a file that names one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ownership {
+    /// Any process.
+    Shared,
+    /// Only this [`Session`]. The kernel deletes the table when the process exits. Needs Linux 5.12.
+    Transient,
+    /// Only this [`Session`]. The table outlives the process, and is then shared. Needs Linux 6.9.
+    Persistent,
+}
 
 /// A netlink socket that several [`Connection`]s share. It owns their tables, and counts their transactions, so that
 /// one connection does not mistake another's writes for those of a foreign process.
@@ -88,7 +101,7 @@ impl Connection {
     /// changes.
     ///
     /// On a kernel without nf_tables this succeeds if no table is desired. The kernel handles netlink requests
-    /// synchronously, so the call never waits for an event.
+    /// synchronously, so the call waits only if another process owns the table.
     ///
     /// # Errors
     /// The kernel lacks nf_tables or rejects a transaction, or another process keeps reverting the changes.
@@ -124,20 +137,22 @@ impl Connection {
         Err(open)
     }
 
-    /// Sets whether only this connection's [`Session`] can change or remove the table, if it exists. `nft flush ruleset`
-    /// skips such a table. It outlives the process, but is then unprotected until this is called again. Needs Linux 6.9.
+    /// Sets who may change the table, if it exists.
     ///
     /// # Errors
     /// The kernel rejects the transaction, which then changes nothing.
-    pub fn protect(&mut self, on: bool) -> Result<(), Error> {
-        let wanted = if on { PROTECTED } else { 0 };
-        // A table that ends with its owner is protected already.
+    pub fn protect(&mut self, ownership: Ownership) -> Result<(), Error> {
+        let wanted = match ownership {
+            Ownership::Shared => 0,
+            Ownership::Transient => FLAG_OWNER,
+            Ownership::Persistent => PROTECTED,
+        };
         let table = self.seen.as_ref().and_then(|(_, state)| state.table.as_ref());
         let Some(table) = table.filter(|table| self.protection != wanted && table.flags == 0) else {
             return Ok(());
         };
         let mut batch = Batch::new(&self.table_id);
-        if on && self.protection == FLAG_PERSIST {
+        if wanted == PROTECTED && self.protection == FLAG_PERSIST {
             batch.add_table(Some(PROTECTED));
         } else {
             // The kernel only lets a socket adopt a table without an owner. Any other change needs a new table.
@@ -193,6 +208,12 @@ impl Connection {
         if !self.is_unchanged()? {
             self.seen = None;
             let (revision, state, protection) = self.dump()?;
+            // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or releases them, and
+            // tells nobody.
+            let failed = |error| Error::new(&self.table_id, "", "take over", &error);
+            if protection & FLAG_OWNER != 0 && !self.socket()?.wait_for_other_owner(&self.table_id.name).map_err(failed)? {
+                return Err(failed(io::Error::from_raw_os_error(libc::EINTR)));
+            }
             self.seen = Some((revision, state));
             self.protection = protection;
         }
@@ -295,8 +316,7 @@ impl Connection {
             match self.read() {
                 Ok(mut state) => {
                     let mut protection = 0;
-                    if let Some(table) = state.table.as_mut().filter(|table| table.flags & FLAG_PERSIST != 0)
-                    {
+                    if let Some(table) = state.table.as_mut() {
                         protection = table.flags & PROTECTED;
                         table.flags &= !PROTECTED;
                     }

@@ -72,7 +72,7 @@ mod wire;
 
 pub use chain::{ForeignChain, FoundChain};
 pub use change::TableChange;
-pub use connection::{Connection, Session};
+pub use connection::{Connection, Ownership, Session};
 pub use conntrack::{Conntrack, Flow};
 pub use elements::Elements;
 pub use error::Error;

@@ -106,11 +106,6 @@ pub struct Table {
     pub sets: BTreeMap<String, Set>,
 }
 
-impl Table {
-    /// `NFT_TABLE_F_OWNER` (Linux 5.12): the kernel deletes the table when the process that created it exits.
-    pub const FLAG_OWNER: u32 = 2;
-}
-
 /// A chain of rules.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Chain {

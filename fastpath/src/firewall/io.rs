@@ -4,15 +4,17 @@ mod conntrack;
 mod diagnosis;
 mod forward;
 mod legacy;
+mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::{Connection, Element, Key, Session, Table, TableChange, TableId, TableList, TableState};
+use weft_nftables::{Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList, TableState};
+use weft_problem::Problem;
 
 use super::conntrack_limits::ConntrackLimits;
 use super::host_rules::HostRules;
-use super::tables::{OwnTable, Stage, tables};
+use super::tables::{OwnTable, Stage, ends_with_router, tables};
 use crate::drops::{Dropped, io::Reading};
 use crate::error::Error;
 use crate::io::release::{Release, release};
@@ -22,6 +24,7 @@ use crate::nat::Protocol;
 use crate::native;
 use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
+use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
 pub use diagnosis::OtherFirewalls;
@@ -32,8 +35,8 @@ pub struct Firewall {
     bridge: BridgeName,
     pub(crate) session: Session,
     connections: Vec<(Component, Connection)>,
-    /// Whether the kernel can protect a table.
-    can_protect: bool,
+    release: Option<Release>,
+    saved: SavedRuleset,
     all_tables: TableList,
     /// The last drop counters of each table, by its position in `connections`.
     readings: BTreeMap<usize, Reading>,
@@ -55,7 +58,8 @@ impl Firewall {
             bridge: bridge.clone(),
             session,
             connections,
-            can_protect: release().is_some_and(Release::has_persistent_tables),
+            release: release(),
+            saved: SavedRuleset::default(),
             all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
@@ -79,6 +83,17 @@ impl Firewall {
         let conntrack_limits = settings::connections()
             .and_then(|(used, entries)| ConntrackLimits::needed(self.conntrack_limits, used, entries));
         std::mem::replace(&mut self.conntrack_limits, conntrack_limits) != conntrack_limits
+    }
+
+    /// Looks for copies of our tables in the host's saved ruleset. Returns whether [`Self::protect`] is due.
+    pub fn update_saved_ruleset(&mut self) -> bool {
+        self.saved.update(&self.bridge)
+    }
+
+    /// Returns the warnings about conntrack limits and about saved copies of our tables.
+    pub fn warnings(&self) -> Vec<Problem> {
+        let copies = self.saved.copies.iter().map(|file| super::saved::warning(file, &self.bridge));
+        copies.chain(self.conntrack_limits.map(ConntrackLimits::warning)).collect()
     }
 
     fn position(&self, table_id: &TableId) -> Result<usize, Error> {
@@ -127,16 +142,26 @@ impl Firewall {
     }
 
     /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks for that and the
-    /// kernel is Linux 6.9 or later. Call it after [`Self::converge`].
+    /// kernel is Linux 6.9 or later. Ties the tables that need the router to its process. Does neither while the host's
+    /// saved ruleset has our tables, because it would not load. Call it after [`Self::converge`].
     ///
     /// # Errors
     /// Fails if the kernel rejects the transaction for a table, which then stays as it was.
     pub fn protect(&mut self, enforcement: &Enforcement) -> Result<(), Error> {
         let mut result = Ok(());
-        for (component, connection) in self.connections.iter_mut().filter(|_| self.can_protect) {
-            if matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules) {
-                result = result.and(connection.protect(enforcement.is_protected()));
-            }
+        let release = self.release.filter(|_| self.saved.copies.is_empty());
+        let can_own = release.is_some_and(Release::has_table_owners);
+        let protects = enforcement.is_protected() && release.is_some_and(Release::has_persistent_tables);
+        for (component, connection) in &mut self.connections {
+            let filters = matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules);
+            let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
+                Ownership::Transient
+            } else if protects && filters {
+                Ownership::Persistent
+            } else {
+                Ownership::Shared
+            };
+            result = result.and(connection.protect(ownership));
         }
         match result {
             // A later version may have left expressions that this one cannot write. It soon replaces those tables.

@@ -74,6 +74,11 @@ pub fn tables<'a>(
     all
 }
 
+/// Whether a table is correct only while the router runs, so that the kernel should delete it when the router exits.
+pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
+    [ingress::IngressTable::WithRouter.table_id(bridge), host_rules::gateway::table_id(bridge)].contains(id)
+}
+
 /// Returns the table that evaluates packets. No other policy table has the addresses of remote containers.
 pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> OwnTable<'a> {
     table(Component::Policies, policy::packets_table_id(bridge), |found| enforcement.plan_packets(found))

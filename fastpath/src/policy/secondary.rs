@@ -56,8 +56,6 @@ pub struct GatewayBridge {
     pub subnets: Vec<IpNet>,
     /// Whether it has ports that are not those of our containers, as with Swarm. It then needs no permits.
     pub is_shared: bool,
-    /// Whether the kernel can delete the rules for its unknown ports when the router exits.
-    pub supports_table_owner: bool,
 }
 
 impl SecondaryInterfaces {

@@ -66,9 +66,8 @@ impl IngressTable {
         let wanted = match self {
             Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips)),
             Self::WithRouter => {
-                let flags = if vips.supports_table_owner { Table::FLAG_OWNER } else { 0 };
                 let needs_router = vips.ingress.values().flatten().any(|backend| backend.needs_router);
-                needs_router.then(|| Table { flags, ..translations(vips, PRIORITY - 1, |_| true) })
+                needs_router.then(|| translations(vips, PRIORITY - 1, |_| true))
             }
         };
         let summary = format!("{} ports", vips.ingress.len());

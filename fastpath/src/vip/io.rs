@@ -17,7 +17,6 @@ use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 use super::{DesiredVips, LanNic, Nics, OwnedVip};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
-use crate::io::release::{Release, release};
 use crate::io::settings;
 use crate::link::change::Change;
 use crate::link::io::apply;
@@ -86,7 +85,6 @@ impl VipKeeper {
             has_strict_filter: setting("net/ipv4/conf/all/rp_filter")
                 .max(setting("net/ipv4/conf/default/rp_filter"))
                 == Some(1),
-            supports_table_owner: release().is_some_and(Release::has_table_owners),
         })
     }
 

@@ -93,6 +93,8 @@ codes! {
     // The host's other firewalls.
     /// A chain of another firewall on this host drops packets of containers or routers.
     FirewallDrops = "firewall-drops" [commands],
+    /// A file from which the host loads its nftables rules has a copy of Weft's tables.
+    SavedRules = "saved-rules" [commands],
 
     // Peers and sites.
     /// Another router runs a version of Weft that has no protocol version in common with this one.

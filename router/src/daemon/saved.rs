@@ -43,8 +43,9 @@ pub(super) async fn restore(
 
     node_config.datapaths.sleeve = config.sleeve.then_some(resources.listen.port());
     node_config.mesh.directory = store.directory();
-    node_config.policies =
-        PolicyStart { awaits_kubernetes: config.managed, stamp: resources.fastpath.firewall.stamp() };
+    // Tables without a bridge are not those of the previous run. They were loaded at boot, and may be of any age.
+    let stamp = found.bridge_mac.and_then(|_| resources.fastpath.firewall.stamp());
+    node_config.policies = PolicyStart { awaits_kubernetes: config.managed, stamp };
     let mut node = Node::new(node_config, state, clock::now());
     log_start(config, identity.name(), incarnation, node.psk());
     node.set_clock(clock::unix_time(), clock::now());

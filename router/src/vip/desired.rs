@@ -121,7 +121,6 @@ impl VipController {
             open: self.config.service_ports().filter(|(port, _)| is_candidate(&port.ip())).collect(),
             ingress: ingress.map(|(port, to)| (*port, self.backends(port.0.ip(), to, context))).collect(),
             egress: self.desired_egress(context),
-            supports_table_owner: self.nics.as_ref().is_some_and(|nics| nics.supports_table_owner),
             ..DesiredVips::default()
         };
         for (address, (binding, elector)) in

@@ -146,7 +146,7 @@ fn a_port_is_open_to_all_clients_when_add_returns_even_behind_a_chain_that_drops
         ensure!(!connects(host, "127.0.0.53:8080".parse()?)?, "a pod can replace systemd-resolved");
         let plan = node.host.expect(&["doctor", "--plan"])?;
         ensure!(!plan.contains("host ports"), "the table is not read as it was written: {plan}");
-        Ok(())
+        weft_tests::kernel::check_saved_ruleset(host)
     })
 }
 

@@ -141,7 +141,6 @@ fn routed_subnets_reach_containers_but_never_with_the_address_of_one() -> Result
         }
         site.lan.netns().ip("addr add 198.51.100.7 dev lo")?;
         site.hosts[0].netns().ip(&format!("route add default via {}", site.lan.address()))?;
-        site.drops("198.51.100.7".parse()?, targets[0], &server, NOT_ROUTED)?;
-        shell(&site.hosts[0], "nft list table inet weft-weft | unshare -n nft -f -").map(drop)
+        site.drops("198.51.100.7".parse()?, targets[0], &server, NOT_ROUTED)
     })
 }

@@ -67,6 +67,7 @@ mod remove;
 mod restart;
 mod router_outage;
 mod routes;
+mod saved_rules;
 mod second_address;
 mod second_launch;
 mod secret;

@@ -361,6 +361,7 @@ fn a_stopped_router_leaves_nothing_that_drops_other_traffic() -> Result<()> {
         let web = site.run("web", &format!("--network net {DNS}"))?;
         let Gateway { address, router, .. } = Gateway::of(&web)?;
         gets_out("web sends", &web)?;
+        weft_tests::kernel::check_saved_ruleset(site.host.netns())?;
         site.host.kill()?;
         gets_out("web sends without the router", &web)?;
 

@@ -122,16 +122,6 @@ fn a_flush_of_the_ruleset_opens_nothing_also_after_a_restart() -> Result<()> {
 }
 
 #[test]
-fn nft_reads_the_tables_as_it_has_listed_them() -> Result<()> {
-    scenario(|fabric| {
-        let mut host = fabric.host("host1")?;
-        let _containers = launch(fabric, &mut host)?;
-        apply(fabric, &host, &WEB.replace("{port: 80}", "{port: 80}, {port: 443}"))?;
-        shell(&host, "for family in inet bridge; do nft list table $family weftpolicy-weft | unshare -n nft -f -; done").map(drop)
-    })
-}
-
-#[test]
 fn the_first_policy_ends_forbidden_connections_whatever_their_ports() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;

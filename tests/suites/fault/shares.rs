@@ -82,6 +82,6 @@ fn a_container_that_opens_connections_without_end_costs_only_itself() -> Result<
             let _both_ends = (connect(&user, SOON)?, server.accept()?);
         }
         ensure!(connect(far, Duration::from_millis(200)).is_err(), "far gets more than its share");
-        Ok(())
+        kernel::check_saved_ruleset(host)
     })
 }

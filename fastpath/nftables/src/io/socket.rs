@@ -6,6 +6,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -15,8 +16,8 @@ use nix::sys::socket::{
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use crate::encode::{ACK, Batch, REQUEST};
-use crate::uapi::SUBSYSTEM;
-use crate::wire::{Attributes, Head, Message, Writer, messages};
+use crate::uapi::{NFT_MSG_GETTABLE, NFTA_TABLE_NAME, NFTA_TABLE_OWNER, SUBSYSTEM};
+use crate::wire::{Attributes, Head, Message, Writer, messages, number};
 
 /// The receive timeout, in seconds.
 const REPLY_TIMEOUT: i64 = 5;
@@ -28,6 +29,9 @@ const SEND_BUFFER: usize = 64 << 20;
 const NOTIFICATION_BUFFER: usize = 2 << 20;
 /// The most datagrams of notifications that are read at once, which is more than that room holds.
 const NOTIFICATION_LIMIT: usize = 16_384;
+/// How often, and at what interval, a table that another process owns is checked.
+const OWNER_CHECKS: usize = 100;
+const OWNER_INTERVAL: Duration = Duration::from_millis(5);
 /// `NLM_F_DUMP` and `NLM_F_DUMP_INTR`.
 const DUMP: u16 = 0x300;
 const INTERRUPTED: u16 = 0x10;
@@ -108,6 +112,23 @@ impl Socket {
         let mut found = None;
         self.request(kind, ACK, fill, |reply| found = Some(reply.attributes().to_vec()))?;
         found.ok_or_else(|| io::Error::other("empty netlink reply"))
+    }
+
+    /// Waits until no other socket owns a table, and returns whether this one does. Fails after half a second.
+    #[expect(clippy::disallowed_methods, reason = "the kernel sends no event when an owner exits")]
+    pub(crate) fn wait_for_other_owner(&self, table: &str) -> io::Result<bool> {
+        let own: NetlinkAddr = getsockname(self.descriptor.as_raw_fd())?;
+        for _ in 0..OWNER_CHECKS {
+            let owner = match self.get(NFT_MSG_GETTABLE, |request| request.text(NFTA_TABLE_NAME, table)) {
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => None,
+                found => number(&found?, NFTA_TABLE_OWNER),
+            };
+            if owner.is_none_or(|owner| owner == own.pid()) {
+                return Ok(owner.is_some());
+            }
+            std::thread::sleep(OWNER_INTERVAL);
+        }
+        Err(io::Error::other("another process owns it; `nft list ruleset` names that process"))
     }
 
     /// Sends a request and waits for its ACK.

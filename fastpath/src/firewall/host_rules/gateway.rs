@@ -112,8 +112,7 @@ fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_pe
         (UNKNOWN.to_owned(), Chain { base: None, rules: unknown() }),
         (ADVERTISED.to_owned(), Chain { base: None, rules: vec![advertised] }),
     ];
-    let flags = if bridge.supports_table_owner { Table::FLAG_OWNER } else { 0 };
-    with_counters(Table { flags, chains: chains.into(), sets })
+    with_counters(Table { flags: 0, chains: chains.into(), sets })
 }
 
 fn unknown() -> Vec<Rule> {

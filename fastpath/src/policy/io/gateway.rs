@@ -15,7 +15,6 @@ use super::{addresses, subnets, within};
 use crate::MacAddr;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
-use crate::io::release::{Release, release};
 use crate::link::Flag;
 use crate::link::change::Change;
 use crate::link::io::apply;
@@ -126,7 +125,6 @@ impl GatewayPorts {
         GatewayBridge {
             subnets: self.subnets.clone(),
             is_shared: self.is_shared,
-            supports_table_owner: release().is_some_and(Release::has_table_owners),
         }
     }
 }

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Problem, Response, Severity};
 use weft_fastpath::{
-    Component, ConntrackLimits, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification,
+    Component, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification,
     PortId, Problems, Underlay, UplinkPort, attach,
 };
 use weft_gossip::io::supervisor::Supervised;
@@ -375,6 +375,9 @@ async fn apply(
     }
     let mut is_unguarded = false;
     let mut writes_tables = shares_have_changed(fastpath, changed) || changed.tables || changed.links;
+    if changed.settings {
+        writes_tables |= fastpath.firewall.update_saved_ruleset();
+    }
     if changed.address_sets && !writes_tables {
         // The full write reports the error.
         writes_tables = tables::write_address_sets(fastpath, desired).is_err();
@@ -578,10 +581,10 @@ async fn maintain_prerequisites(
         problems.set(Component::Routes, or_error(prerequisites.keep_routes(&needs).await));
     }
     if changed.settings || changed.links {
-        let conntrack_warning = fastpath.firewall.conntrack_limits().map(ConntrackLimits::warning);
+        let warnings = fastpath.firewall.warnings();
         problems.set(
             Component::Settings,
-            prerequisites.keep_settings(&needs).await.into_iter().chain(conntrack_warning),
+            prerequisites.keep_settings(&needs).await.into_iter().chain(warnings),
         );
     }
 }
