@@ -31,6 +31,7 @@ mod dns;
 mod flood;
 mod forward;
 pub(super) mod gateway;
+mod link_local;
 mod masquerade;
 mod ports;
 
@@ -149,6 +150,8 @@ impl HostRules {
         let mut wanted = filter.map(|filter| secondary::table(family, filter, &self.other_ingress));
         if family == Family::Bridge {
             wanted = wanted.map(|table| gateway::add_checks(table, &self.gateway_checks));
+        } else {
+            wanted = wanted.map(link_local::add_to);
         }
         let summary = format!("{} interfaces", self.other_ingress.len());
         Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, secondary::WHAT)

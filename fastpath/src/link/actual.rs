@@ -70,7 +70,13 @@ impl Actual {
             Change::CreateBridge { link, mac } => {
                 let mut bridge = created(
                     Kind::Bridge,
-                    &[Flag::SpanningTree, Flag::MulticastSnooping, Flag::LinkLocalLearning, Flag::Netfilter],
+                    &[
+                        Flag::SpanningTree,
+                        Flag::MulticastSnooping,
+                        Flag::LinkLocalLearning,
+                        Flag::LldpToPort,
+                        Flag::Netfilter,
+                    ],
                 );
                 bridge.mac = Some(*mac);
                 self.links.insert(link.clone(), bridge);

@@ -190,6 +190,7 @@ impl Change {
             Self::Set { flag: Flag::SpanningTree, .. } => "set the spanning tree of",
             Self::Set { flag: Flag::MulticastSnooping, .. } => "set multicast snooping of",
             Self::Set { flag: Flag::LinkLocalLearning, .. } => "set learning from link-local frames of",
+            Self::Set { flag: Flag::LldpToPort, .. } => "set the group forwarding mask of",
             Self::Set { flag: Flag::Netfilter, .. } => "set bridge netfilter of",
             Self::Set { flag: Flag::AddressGeneration, .. } => "set IPv6 address generation of",
             Self::Set { flag: Flag::RouterAdvertisements, .. } => "set IPv6 router advertisements of",

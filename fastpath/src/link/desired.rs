@@ -185,6 +185,7 @@ impl Desired {
             (Flag::SpanningTree, false),
             (Flag::MulticastSnooping, false),
             (Flag::LinkLocalLearning, false),
+            (Flag::LldpToPort, false),
             (Flag::Netfilter, self.netfilter || self.has_egress),
             (Flag::AddressGeneration, false),
             (Flag::RouterAdvertisements, false),

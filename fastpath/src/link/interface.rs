@@ -93,9 +93,12 @@ pub enum Flag {
     SpanningTree,
     /// Bridge: IGMP and MLD snooping.
     MulticastSnooping,
-    /// Bridge: MAC learning from link-local frames. Some of these frames (LLDP) bypass all filters, so a container
-    /// could use one to take over another container's MAC address.
+    /// Bridge: MAC learning from link-local frames. They bypass anti-spoofing, so a container could use one to take
+    /// over another container's MAC address.
     LinkLocalLearning,
+    /// Bridge: a frame to the address of LLDP skips all bridge hooks, and enters the host's stack on its port. That is
+    /// the kernel's default. If off (`group_fwd_mask`), such a frame is filtered like any multicast.
+    LldpToPort,
     /// Bridge: bridged IP packets traverse netfilter like routed packets. Network policies require this. It is the
     /// per-bridge equivalent of the sysctl `net.bridge.bridge-nf-call-iptables`.
     Netfilter,
@@ -160,6 +163,7 @@ impl fmt::Display for Flag {
             Self::Grouped => "link group",
             Self::SpanningTree => "spanning tree",
             Self::MulticastSnooping => "multicast snooping",
+            Self::LldpToPort => "unfiltered LLDP",
             Self::LinkLocalLearning => "learning from link-local frames",
             Self::Netfilter => "bridge netfilter",
             Self::AddressGeneration => "IPv6 address generation",

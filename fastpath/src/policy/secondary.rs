@@ -31,7 +31,7 @@ use crate::vxlan::filter::{Filter, LOOPBACK};
 /// The bridge through which Docker gives our containers published ports and external access.
 pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
-const INTERFACES: &str = "interfaces";
+pub(crate) const INTERFACES: &str = "interfaces";
 /// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
 const PRIORITY: i32 = -300;
 

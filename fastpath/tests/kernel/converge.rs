@@ -81,6 +81,7 @@ fn external_changes_are_reverted_with_a_minimal_plan() {
                 "weft: MTU 1300 -> 1450",
                 "weft: learning from link-local frames off",
                 "weft: multicast snooping off",
+                "weft: unfiltered LLDP off",
             ]
         );
         assert_eq!(fastpath().plan(&desired_state()).await.unwrap(), Plan::default());

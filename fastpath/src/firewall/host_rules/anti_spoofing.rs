@@ -15,10 +15,6 @@
 //!     ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip
 //!     iifname @ports goto verify
 //!   }
-//!   chain input {
-//!     type filter hook input priority -300; policy accept;
-//!     ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00 iifname @ports goto verify
-//!   }
 //!   chain verify_ip {
 //!     udp sport 67 counter drop
 //!     udp dport 68 counter drop
@@ -64,11 +60,6 @@
 //!
 //! Adding a port adds one element to each set, in one transaction. An IPv4 packet, the common case, costs one lookup.
 //!
-//! **Why also filter in `input`?** Frames to the sixteen reserved link-local group addresses (IEEE 802.1D) skip
-//! `prerouting`, but the bridge learns their source, so one such frame could take over another container's MAC address.
-//! LLDP (last octet 0e) skips all bridge hooks, so learning from link-local frames is disabled as well
-//! (`LinkLocalLearning`).
-//!
 //! DHCP replies are also matched by destination port, because they may come from any source port. ARP from 0.0.0.0 is
 //! a probe (RFC 5227) and claims no address; nor do the solicitations and MLD reports of duplicate address detection,
 //! which come from `::`. Otherwise a container may use its assigned IPv6 addresses and the EUI-64 link-local address of
@@ -87,7 +78,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_nftables::builder::{accept, goto, is_message, is_protocol, rule, within};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
-use weft_nftables::field::{ARP_FORMAT, ARP_SADDR_ETHER, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IIFNAME, IP6_DADDR, IP6_LENGTH, IP6_SADDR, IP_SADDR, META_PROTOCOL, NDP_MAC, NDP_TARGET, TH_DPORT, TH_SPORT, concat};
+use weft_nftables::field::{
+    ARP_FORMAT, ARP_SADDR_ETHER, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IIFNAME, IP_SADDR,
+    IP6_DADDR, IP6_LENGTH, IP6_SADDR, META_PROTOCOL, NDP_MAC, NDP_TARGET, TH_DPORT, TH_SPORT, concat,
+};
 use weft_nftables::protocol::{ICMPV6, IGMP, UDP};
 use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
 use weft_problem::DropReason;
@@ -155,13 +149,6 @@ fn verify() -> Vec<Expression> {
     vec![IIFNAME, within(PORTS), goto("verify")]
 }
 
-/// Returns the rule that applies anti-spoofing to frames sent to the reserved link-local group addresses, which bypass
-/// `prerouting`.
-pub(super) fn reserved() -> Rule {
-    let reserved = ETHER_DADDR.has_bits([0xff, 0xff, 0xff, 0xff, 0xff, 0xf0], [0x01, 0x80, 0xc2, 0, 0, 0]);
-    rule("port with a spoof check", [reserved, verify()].concat())
-}
-
 /// Returns the anti-spoofing chains.
 pub(super) fn chains() -> BTreeMap<String, Chain> {
     let chains = [
@@ -216,8 +203,9 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
 }
 
 fn port() -> Vec<Rule> {
-    let carries =
-        |ethertype, chain| rule("dispatch by EtherType", [ETHER_TYPE.is(ethertype), vec![goto(chain)]].concat());
+    let carries = |ethertype, chain| {
+        rule("dispatch by EtherType", [ETHER_TYPE.is(ethertype), vec![goto(chain)]].concat())
+    };
     vec![
         Blame::InputPort
             .drop(DropReason::SpoofedMac, concat([IIFNAME, ETHER_SADDR], Expression::NotIn(MACS.to_owned()))),
@@ -230,12 +218,17 @@ fn port() -> Vec<Rule> {
 
 fn ipv4() -> Vec<Rule> {
     let [from_server, to_client] = dhcp_replies(DropReason::RogueDhcp, DHCP);
-    vec![from_server, to_client, Blame::InputPort.drop(DropReason::RogueQuerier, is_message(IGMP, IGMP_QUERY))]
+    vec![
+        from_server,
+        to_client,
+        Blame::InputPort.drop(DropReason::RogueQuerier, is_message(IGMP, IGMP_QUERY)),
+    ]
 }
 
 /// Returns the rules that drop DHCP replies. The port is compared before the protocol, because that is cheaper.
 fn dhcp_replies(reason: DropReason, [server, client]: [u16; 2]) -> [Rule; 2] {
-    [TH_SPORT.is(server), TH_DPORT.is(client)].map(|port| Blame::InputPort.drop(reason, [port, is_protocol(UDP)].concat()))
+    [TH_SPORT.is(server), TH_DPORT.is(client)]
+        .map(|port| Blame::InputPort.drop(reason, [port, is_protocol(UDP)].concat()))
 }
 
 fn arp() -> Vec<Rule> {
@@ -293,7 +286,10 @@ fn neighbour() -> Vec<Rule> {
     let has_length = |length: u16| [META_PROTOCOL.is(IPV6), IP6_LENGTH.is(length)].concat();
     vec![
         accept("no link-layer address option", has_length(WITHOUT_OPTION)),
-        accept("own MAC address", [has_length(WITH_MAC), concat([IIFNAME, NDP_MAC], within(NDP_MACS))].concat()),
+        accept(
+            "own MAC address",
+            [has_length(WITH_MAC), concat([IIFNAME, NDP_MAC], within(NDP_MACS))].concat(),
+        ),
         Blame::InputPort.drop(DropReason::SpoofedNdp, Vec::new()),
     ]
 }

@@ -36,7 +36,9 @@ use std::net::Ipv4Addr;
 
 use weft_nftables::builder::{accept, suppress, within};
 use weft_nftables::ether_type::ARP;
-use weft_nftables::field::{ARP_DADDR_IP, ARP_FORMAT, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_TYPE, OIFNAME, concat};
+use weft_nftables::field::{
+    ARP_DADDR_IP, ARP_FORMAT, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_TYPE, OIFNAME, concat,
+};
 use weft_nftables::{Element, Expression, Key, Rule, Set};
 
 use super::anti_spoofing::ARP_FORM;

@@ -52,7 +52,6 @@ const TAKEN_OVER: &str = "taken_over";
 /// receives frames for that address for this long. Continued use refreshes the timeout every five minutes.
 const TAKEN_OVER_TIMEOUT: u64 = 900;
 
-
 /// The comment of the rules for flooded unicast frames that are addressed to a different container.
 const FOR_ANOTHER: &str = "unicast for another container";
 
@@ -78,16 +77,12 @@ pub(super) fn remember_sender() -> Rule {
 /// Returns the rule that jumps to [`chain`] for frames that leave by a local port.
 pub(super) fn dispatch() -> Rule {
     let to_container = Expression::Is(HOST_VETH_PREFIX.into());
-    rule(
-        "to a local port",
-        vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())],
-    )
+    rule("to a local port", vec![OIFNAME, to_container, Expression::Jump(CHAIN.to_owned())])
 }
 
 /// Returns the name and the rules of the chain that filters frames leaving by a local port.
 pub(super) fn chain() -> (String, Chain) {
-    let receiver_in =
-        |set: &str| concat([OIFNAME, ETHER_DADDR], within(set));
+    let receiver_in = |set: &str| concat([OIFNAME, ETHER_DADDR], within(set));
     let report = |protocol, kind| {
         let is_report = is_message(protocol, kind);
         suppress("report of another group member", [is_report, OIFNAME.within(anti_spoofing::PORTS)].concat())

@@ -32,9 +32,8 @@ const BURST: u32 = 2_000;
 /// Returns the rules for the `input` chain.
 pub(super) fn rules(bridge: &BridgeName, name_server: Ipv4Addr, per_second: u32) -> [Rule; 2] {
     let limit = Limit { packets: per_second.into(), seconds: 1, burst: BURST };
-    let from_port = |condition| {
-        [META_PROTOCOL.is(IPV4), IP_DADDR.is(name_server), vec![IIFNAME, condition]].concat()
-    };
+    let from_port =
+        |condition| [META_PROTOCOL.is(IPV4), IP_DADDR.is(name_server), vec![IIFNAME, condition]].concat();
     [
         Blame::InputPort.drop(DropReason::RemoteDnsQuery, from_port(Expression::Is(bridge.uplinks()))),
         Blame::InputPort

@@ -33,7 +33,7 @@ use weft_nftables::field::{ETHER_DADDR, ETHER_TYPE, IIFNAME, concat};
 use weft_nftables::{Chain, Element, Expression, Key, Limit, Meta, Rule, Set};
 use weft_problem::DropReason;
 
-use super::PortLimits;
+use super::{PortLimits, link_local};
 use crate::drops::Blame;
 
 const CHAIN: &str = "flood";
@@ -101,10 +101,14 @@ pub(super) fn sets() -> [(String, Set); 8] {
 
 pub(super) fn chains(limits: PortLimits, mtu: u32) -> [(String, Chain); 5] {
     let classify = vec![
+        link_local::flood_rule(),
         rule("GSO", [is_longer_than(mtu), vec![goto(GSO_CHAIN)]].concat()),
         rule("control protocol", vec![ETHER_DADDR, within(CONTROL), goto(CONTROL_CHAIN)]),
         rule("ARP", [ETHER_TYPE.is(ARP), vec![goto(ARP_CHAIN)]].concat()),
-        rule("neighbour solicitation", [ETHER_DADDR.starts_with(&SOLICITED_NODES), vec![goto(ARP_CHAIN)]].concat()),
+        rule(
+            "neighbour solicitation",
+            [ETHER_DADDR.starts_with(&SOLICITED_NODES), vec![goto(ARP_CHAIN)]].concat(),
+        ),
         rule("data", vec![goto(DATA_CHAIN)]),
     ];
     let over_budget = Expression::OverRate(CONTROL_RATES.to_owned(), CONTROL_LIMIT);
@@ -140,10 +144,7 @@ fn data(limits: PortLimits, packets: u32, [broadcasts, multicasts]: [&str; 2]) -
         exceeds(broadcasts, broadcast_rate, broadcast_rate.div_ceil(3)),
         vec![IIFNAME, Expression::UpdateSet(STORMS.to_owned())],
     ];
-    let multicast = [
-        ETHER_DADDR.is_not([0xff; 6]),
-        exceeds(multicasts, multicast_rate, multicast_rate),
-    ];
+    let multicast = [ETHER_DADDR.is_not([0xff; 6]), exceeds(multicasts, multicast_rate, multicast_rate)];
     vec![
         rule("detect a storm", storm.concat()),
         Blame::InputPort.drop(DropReason::BroadcastLimit, IIFNAME.within(STORMS)),

@@ -28,7 +28,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_message, rule};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
-use weft_nftables::field::{ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP6_SADDR, IP_SADDR, META_PROTOCOL, NDP_TARGET};
+use weft_nftables::field::{
+    ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, META_PROTOCOL, NDP_TARGET,
+};
 use weft_nftables::protocol::ICMPV6;
 use weft_nftables::{Chain, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
@@ -42,7 +44,7 @@ const WHAT: &str = "filter for new ports of Docker's gateway bridge";
 /// That of anti-spoofing.
 const PRIORITY: i32 = -300;
 /// How the names of Docker's host veths begin.
-const DOCKER_VETH: &str = "veth";
+pub(super) const DOCKER_VETH: &str = "veth";
 const KNOWN: &str = "known";
 const UNKNOWN: &str = "unknown";
 const TAKEN: &str = "taken";
@@ -104,8 +106,13 @@ fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_pe
     }
     let targets = taken.iter().copied().filter(IpAddr::is_ipv6).map(Element::Address);
     sets.insert(TAKEN_TARGETS.to_owned(), Set::new(Key::NdpTarget, targets.collect()));
-    let is_unknown =
-        vec![IIFNAME, is(DOCKER_VETH.as_bytes()), IIFNAME, Expression::NotIn(KNOWN.to_owned()), goto(UNKNOWN)];
+    let is_unknown = vec![
+        IIFNAME,
+        is(DOCKER_VETH.as_bytes()),
+        IIFNAME,
+        Expression::NotIn(KNOWN.to_owned()),
+        goto(UNKNOWN),
+    ];
     let advertised = Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
     let chains = [
         ("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, vec![rule("unknown port", is_unknown)])),

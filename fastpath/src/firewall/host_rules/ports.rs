@@ -39,7 +39,7 @@ use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
 use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns, flood};
+use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns, flood, link_local};
 use crate::MacAddr;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
@@ -75,7 +75,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
             sets.insert(dns::CLIENTS.to_owned(), ports(flood::RATE_TIMEOUT));
         }
     }
-    input.push(anti_spoofing::reserved());
+    input.push(link_local::input_rule());
     rules.push(delivery::remember_sender());
     chains.extend([delivery::chain()]);
     let leaving = [vec![delivery::dispatch()], arp::rules(bridge)].concat();
@@ -110,10 +110,7 @@ fn senders(limits: PortLimits) -> [Rule; 4] {
     let limit = Limit { packets, seconds: 60, burst: limits.macs };
     let above = vec![IIFNAME, Expression::OverRate(NEWCOMERS.to_owned(), limit)];
     [
-        accept(
-            "own MAC address",
-            sender(within(delivery::UNCHECKED_MACS)),
-        ),
+        accept("own MAC address", sender(within(delivery::UNCHECKED_MACS))),
         accept("known MAC address", sender(within(SENDERS))),
         Blame::InputPort.drop(DropReason::MacLimit, above),
         rule("new MAC address", sender(Expression::UpdateSet(SENDERS.to_owned()))),

@@ -12,7 +12,7 @@ use netlink_packet_route::link::{
 use rtnetlink::{AddressMessageBuilder, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkVeth};
 
 use super::bridge_netfilter::check_bridge_netfilter;
-use super::observe::ADDRESS_MARK;
+use super::observe::{ADDRESS_MARK, LLDP_GROUP};
 use super::offload;
 use crate::MacAddr;
 use crate::error::Error;
@@ -133,6 +133,7 @@ fn flag_message(name: &str, flag: Flag, on: bool) -> LinkMessage {
         Flag::SpanningTree => bridge().stp_state(BridgeStpState::Disabled).build(),
         Flag::MulticastSnooping => bridge().mcast_snooping(on).build(),
         Flag::LinkLocalLearning => bridge().no_linklocal_learn(!on).build(),
+        Flag::LldpToPort => bridge().group_fwd_mask(if on { 0 } else { LLDP_GROUP }).build(),
         Flag::Netfilter => bridge().nf_call_iptables(on).nf_call_ip6tables(on).build(),
         Flag::AddressGeneration => named(name).append_extra_attribute(address_generation(on)).build(),
         Flag::IgnoreIpv4 => {
@@ -168,6 +169,7 @@ fn bridge(name: &str, mac: MacAddr) -> LinkMessage {
         .stp_state(BridgeStpState::Disabled)
         .mcast_snooping(false)
         .no_linklocal_learn(true)
+        .group_fwd_mask(LLDP_GROUP)
         .fdb_max_learned(LEARNED_LIMIT)
         .build()
 }

@@ -26,6 +26,8 @@ use crate::vxlan::io::device;
 /// The `IFA_PROTO` value that marks an IP address as Weft's. It avoids the values of the kernel (1 to 3) and of routing
 /// daemons.
 pub(super) const ADDRESS_MARK: AddressProtocol = AddressProtocol::Other(b'w');
+/// The bit of 01:80:c2:00:00:0e in a bridge's `group_fwd_mask`.
+pub(super) const LLDP_GROUP: u16 = 1 << 0x0e;
 
 /// The result of observing a namespace.
 pub(crate) struct Observed {
@@ -344,6 +346,9 @@ fn read_bridge(link: &mut Link, options: &[InfoBridge]) {
             }
             InfoBridge::MulticastSnooping(on) => {
                 link.flags.insert(Flag::MulticastSnooping, *on);
+            }
+            InfoBridge::GroupFwdMask(mask) => {
+                link.flags.insert(Flag::LldpToPort, mask & LLDP_GROUP == 0);
             }
             InfoBridge::MultiBoolOpt(options) => {
                 let refused = options.value.contains(BridgeBooleanOptionFlags::NoLinkLocalLearn);

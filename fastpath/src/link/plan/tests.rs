@@ -229,6 +229,7 @@ fn any_flags() -> impl Strategy<Value = BTreeMap<Flag, bool>> {
         Flag::SpanningTree,
         Flag::MulticastSnooping,
         Flag::LinkLocalLearning,
+        Flag::LldpToPort,
         Flag::Netfilter,
         Flag::AddressGeneration,
         Flag::RouterAdvertisements,
