@@ -49,8 +49,7 @@
 //! may this client connect to this server? The two map lookups cost the same with one policy or a thousand.
 //!
 //! **The host.** The table sees packets between containers only because the bridge passes them to netfilter
-//! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). Traffic between the host itself and its containers is exempt,
-//! so a node always reaches its own pods. `host` has the exceptions.
+//! ([`Flag::Netfilter`](crate::link::Flag::Netfilter)). `host` has the rules for traffic with the host itself.
 //!
 //! **Services.** The `forward` hook runs after DNAT and before SNAT, in both directions, so it sees the addresses of
 //! the two containers and not that of a service. IPVS is different: it receives the client's packet locally and resends
@@ -63,16 +62,18 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, rule};
 use weft_nftables::field::{TH_DPORT, TH_SPORT};
-use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state};
+use weft_nftables::{
+    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
+};
 use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
 use crate::names::{BridgeName, table_name};
-pub use host::HostAccess;
 pub use marks::Marks;
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;
 
+mod aliases;
 mod chains;
 mod conditions;
 pub(crate) mod denied;
@@ -104,8 +105,6 @@ pub struct Member {
     pub other_ports: Vec<BridgePort>,
     /// The container's indices in `Policies::endpoints`, one per policy source (Kubernetes or `weft policy apply`).
     pub endpoints: Vec<u32>,
-    /// Which connections to its own host are exempt from its policies.
-    pub host_access: HostAccess,
 }
 
 /// The desired policy enforcement. The default enforces nothing.
@@ -177,11 +176,11 @@ impl Enforcement {
         if isolated.is_empty() {
             return Self::default();
         }
-        let (chains, members) = chains.finish();
-        let packets = packets_table(bridge, ranges, &isolated, chains);
+        let (chains, set_members) = chains.finish();
+        let packets = packets_table(bridge, ranges, members, &isolated, chains);
         Self {
             tables: Some([packets, frames::table(bridge, &isolated)]),
-            members: Arc::new(members),
+            members: Arc::new(set_members),
             isolated: isolated.iter().filter_map(|one| one.port).map(str::to_owned).collect(),
             policies: policies.policies.len(),
             bridge: bridge.clone(),
@@ -339,11 +338,14 @@ pub(crate) fn frames_table_id(bridge: &BridgeName) -> TableId {
 fn packets_table(
     bridge: &BridgeName,
     ranges: &[IpNet],
+    members: &BTreeMap<String, Member>,
     isolated: &[Isolated<'_>],
     mut table: Table,
 ) -> Table {
     let elsewhere = accept("another network", interfaces(&Expression::NotIn(BRIDGES.to_owned())));
-    let forward = vec![elsewhere, rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())])];
+    let mut forward = vec![elsewhere];
+    forward.extend(aliases::add_to(&mut table, members));
+    forward.push(rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())]));
     table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));
     table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
     add_chain(&mut table, EVALUATE, evaluate());

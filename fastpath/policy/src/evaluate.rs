@@ -1,9 +1,13 @@
 //! Evaluates policies for one connection in user space.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use crate::model::{Action, Direction, Peers, Policies, Policy, Ports, Protocol, Rule, Tier};
+
+/// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53). It is the same on
+/// all hosts, so one resolver setting works wherever a container runs. No policy denies these queries.
+pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 32, 53);
 
 /// A connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +50,14 @@ impl Connection {
     }
 
     /// Evaluates the tiers in order for one direction.
-    fn evaluate_direction<'a>(&self, policies: &'a Policies, direction: Direction) -> Result<(), Denial<'a>> {
+    ///
+    /// # Errors
+    /// As for [`Self::evaluate`].
+    pub fn evaluate_direction<'a>(
+        &self,
+        policies: &'a Policies,
+        direction: Direction,
+    ) -> Result<(), Denial<'a>> {
         let ends = [policies.at(self.client), policies.at(self.server)];
         let own = match direction {
             Direction::Ingress => &ends[1],

@@ -60,6 +60,7 @@
 #![forbid(unsafe_code)]
 
 mod addresses;
+mod aliases;
 mod blocks;
 mod budget;
 mod container;
@@ -81,7 +82,7 @@ pub use blocks::{Block, ranges};
 pub use container::{is_namespace, namespace_name, namespace_of};
 pub use cost::fit_into_kernel;
 pub use describe::describe;
-pub use evaluate::{Connection, Denial};
+pub use evaluate::{Connection, DNS_ADDRESS, Denial};
 pub use identity::{Attributes, Identities, Identity};
 pub use label::{ContainerLabels, LabelError, PackedLabels, check_label, selectable_labels};
 pub use leases::{Leases, Lessee, Node, PodChanges, PodIndex, RemotePod};

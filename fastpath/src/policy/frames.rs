@@ -40,7 +40,9 @@ use std::net::IpAddr;
 
 use weft_nftables::builder::{Hook, IpVersion, accept, is, within};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
-use weft_nftables::field::{ARP_EXCESS, ETHER_TYPE, IIFNAME, IP6_DADDR, IP6_SADDR, IP_DADDR, IP_SADDR, OIFNAME, concat};
+use weft_nftables::field::{
+    ARP_EXCESS, ETHER_TYPE, IIFNAME, IP_DADDR, IP_SADDR, IP6_DADDR, IP6_SADDR, OIFNAME, concat,
+};
 use weft_nftables::{Element, Expression, Key, Rule, Set, Table};
 use weft_policy::Direction;
 use weft_problem::DropReason;
@@ -88,7 +90,10 @@ fn interfaces(names: impl Iterator<Item = String>) -> Set {
 }
 
 /// Builds a set of (bridge port name, IP address) pairs for one IP version.
-fn with_addresses<'a>(ip: IpVersion, ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>) -> Set {
+pub(super) fn with_addresses<'a>(
+    ip: IpVersion,
+    ports: impl Iterator<Item = (String, &'a BTreeSet<IpAddr>)>,
+) -> Set {
     let pairs = ports.flat_map(|(port, addresses)| {
         let addresses = addresses.iter().filter(move |address| IpVersion::of(**address) == ip);
         addresses.map(move |address| Element::InterfaceAddress(port.clone(), *address))
@@ -98,16 +103,20 @@ fn with_addresses<'a>(ip: IpVersion, ports: impl Iterator<Item = (String, &'a BT
 
 fn forward(bridge: &BridgeName) -> Vec<Rule> {
     let from_sender = || IIFNAME.within(SENDERS);
-    let not_plain = || {
-        [IPV4, IPV6, ARP].map(|kind| ETHER_TYPE.is_not(kind)).concat()
-    };
+    let not_plain = || [IPV4, IPV6, ARP].map(|kind| ETHER_TYPE.is_not(kind)).concat();
     // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
     let long_arp = || [ETHER_TYPE.is(ARP), vec![ARP_EXCESS, Expression::AtLeast(vec![0])]].concat();
     vec![
         Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
         accept("uplink", [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat()),
-        accept("to its address", [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own-4"))].concat()),
-        accept("to its address", [ETHER_TYPE.is(IPV6), concat([OIFNAME, IP6_DADDR], within("own-6"))].concat()),
+        accept(
+            "to its address",
+            [ETHER_TYPE.is(IPV4), concat([OIFNAME, IP_DADDR], within("own-4"))].concat(),
+        ),
+        accept(
+            "to its address",
+            [ETHER_TYPE.is(IPV6), concat([OIFNAME, IP6_DADDR], within("own-6"))].concat(),
+        ),
         neighbour_discovery(),
         Blame::InputPort.drop(
             DropReason::PolicyLinkLocal,
@@ -116,8 +125,10 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
         Blame::InputPort.drop(DropReason::PolicyLongArp, [long_arp(), from_sender()].concat()),
         accept("not isolated", OIFNAME.not_within(PORTS)),
         Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),
-        Blame::OutputPort
-            .drop(DropReason::PolicyLinkLocal, [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group()].concat()),
+        Blame::OutputPort.drop(
+            DropReason::PolicyLinkLocal,
+            [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group()].concat(),
+        ),
         Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV4)),
         Blame::OutputPort.drop(DropReason::PolicyBroadcast, ETHER_TYPE.is(IPV6)),
         Blame::OutputPort.drop(DropReason::PolicyNotIp, not_plain()),

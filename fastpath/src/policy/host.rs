@@ -1,92 +1,121 @@
-//! Traffic between isolated containers and their own host, where a process of the host may act for another client.
+//! Traffic between isolated containers and their own host.
 //!
-//! `docker-proxy` accepts connections to a published port on every address of the host, and repeats them from the
-//! host's address on a Docker bridge. So the host is not exempt at a container's addresses on other bridges, nor as the
-//! destination of a Docker container.
+//! A container's egress rules apply to its host as to any other machine. The host may always connect to a container's
+//! Weft addresses, as the kubelet does for its probes.
 //!
 //! ```text
-//! chain input {
-//!   iifname @other-ports counter drop                 frames to 01:80:c2:00:00:0x skip the bridge's filters
-//!   ip saddr @secondary-4 goto evaluate
-//!   ip daddr 169.254.32.53 udp dport 53 accept        and TCP: the DNS server applies the policies itself
-//!   ip saddr @docker-4 ct state new,established ct direction original jump ends-to
+//! chain to-host {                                     the input hook, after IPVS
+//!   iifgroup != <ours> accept                         unless a container has a port on another bridge
+//!   ip saddr @restricted-4 goto egress-to-host
 //! }
+//! chain egress-to-host {
+//!   ip daddr 169.254.32.53 udp dport 53 accept        and TCP: the DNS server applies the policies itself
+//!   …                                                 neighbour discovery and ICMP errors (see `icmp`)
+//!   ct label 127 goto ends-to                         the container may be the client (see `midstream`)
+//!   ct direction reply accept
+//!   goto ends-to                                      also untracked and invalid packets
+//! }
+//! chain output { oifgroup <ours> jump pickup }        sets that label
+//! ```
+//!
+//! `docker-proxy` accepts connections to a published port on every address of the host, and repeats them from the
+//! host's address on a Docker bridge. So the host is not exempt at a container's addresses on other bridges:
+//!
+//! ```text
+//! chain input  { ip saddr @secondary-4 goto evaluate }
 //! chain output { ip daddr @secondary-4 goto evaluate }
 //! ```
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
-use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, rule, within,
-};
-use weft_nftables::{Element, Expression, Key, Meta, Rule, Set, Table};
-use weft_policy::Protocol;
+use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_protocol, rule, within};
+use weft_nftables::field::{Field, IP_DADDR, TH_DPORT};
+use weft_nftables::protocol::{TCP, UDP};
+use weft_nftables::{CtKey, Expression, Meta, Rule, Table, state};
+use weft_policy::{DNS_ADDRESS, Direction};
 use weft_problem::DropReason;
 
-use super::{EVALUATE, Isolated, PRIORITY, evaluate_client};
+use super::conditions::add_addresses;
+use super::{EVALUATE, End, Isolated, PRIORITY, add_chain, icmp, is_state, midstream};
 use crate::drops::Blame;
+use crate::nat::rules::is_ours;
+use crate::vip::egress::is_not_ours;
 
 const SECONDARY: &str = "secondary";
-const DOCKER: &str = "docker";
-const OTHER_PORTS: &str = "other-ports";
+const RESTRICTED: &str = "restricted";
+const EGRESS: &str = "egress-to-host";
+const PICKUP: &str = "pickup";
 const DNS_PORT: u16 = 53;
+/// With IPVS, a service's address is one of the host. IPVS takes or translates those packets at priority 99.
+const AFTER_IPVS: i32 = 110;
 
-/// What exempts a container's connections to its own host from its egress policies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostAccess {
-    /// Every connection from its Weft addresses is exempt.
-    All,
-    /// Only DNS queries to this address are.
-    NameServer(Ipv4Addr),
+/// Adds the chains of the input hook that the containers need. Returns the rules for the chain `output`.
+pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
+    let mut output = add_other_bridges(table, isolated);
+    output.extend(add_egress(table, isolated));
+    output
 }
 
-/// Adds the chain `input` and its sets, if a container needs them. Returns the rules for the chain `output`.
-pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
-    let ports = || isolated.iter().flat_map(|one| &one.member.other_ports);
-    let secondary: BTreeSet<IpAddr> = ports().flat_map(|port| &port.addresses).copied().collect();
-    let mut docker = BTreeSet::new();
-    let mut name_servers = BTreeSet::new();
-    for one in isolated {
-        if let HostAccess::NameServer(address) = one.member.host_access {
-            docker.extend(&one.member.addresses);
-            name_servers.insert(address);
-        }
-    }
-    if secondary.is_empty() && docker.is_empty() {
+fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
+    let ports = isolated.iter().flat_map(|container| &container.member.other_ports);
+    let addresses: Vec<IpAddr> = ports.flat_map(|port| &port.addresses).copied().collect();
+    if addresses.is_empty() {
         return Vec::new();
     }
-    let names = ports().map(|port| Element::Interface(port.host_veth.clone()));
-    table.sets.insert(OTHER_PORTS.to_owned(), Set::new(Key::Interface, names.collect()));
-    for ip in IpVersion::ALL {
-        for (stem, addresses) in [(SECONDARY, &secondary), (DOCKER, &docker)] {
-            let own = addresses.iter().copied().filter(|address| IpVersion::of(*address) == ip);
-            table.sets.insert(ip.name(stem), Set::new(ip.key(), own.map(Element::Address).collect()));
-        }
+    let mut evaluate = |address: fn(IpVersion) -> Field| {
+        Vec::from(IpVersion::ALL.map(|ip| {
+            let set = add_addresses(&mut table.sets, SECONDARY, ip, &addresses);
+            ip.restrict(rule("on another bridge", vec![address(ip), within(&set), goto(EVALUATE)]))
+        }))
+    };
+    table.chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, evaluate(IpVersion::source)));
+    evaluate(IpVersion::destination)
+}
+
+fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
+    let restricted = || isolated.iter().filter(|container| container.is_enforced(Direction::Egress));
+    restricted().next()?;
+    let mut input = Vec::new();
+    if restricted().all(|container| container.member.other_ports.is_empty()) {
+        input.push(accept("not from a container", is_not_ours(Meta::GroupIn)));
     }
-    let past_the_bridge = vec![Expression::Meta(Meta::InterfaceIn), within(OTHER_PORTS)];
-    let mut input = vec![Blame::InputPort.drop(DropReason::PolicyUnknownSource, past_the_bridge)];
-    input.extend(on_other_bridges(IpVersion::source));
-    input.extend(name_servers.into_iter().flat_map(queries));
-    input.extend(IpVersion::ALL.map(|ip| {
-        let is_docker = vec![ip.source(), within(&ip.name(DOCKER))];
-        ip.restrict(rule("from a Docker container", [is_docker, evaluate_client()].concat()))
-    }));
-    table.chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
-    on_other_bridges(IpVersion::destination).into()
+    for ip in IpVersion::ALL {
+        let addresses = restricted().flat_map(|container| &container.member.addresses);
+        let set = add_addresses(&mut table.sets, RESTRICTED, ip, addresses);
+        input.push(ip.restrict(rule("restricted egress", vec![ip.source(), within(&set), goto(EGRESS)])));
+    }
+    // Anti-spoofing lets every container send address probes and MLD reports from `::`.
+    let anonymous =
+        [is_ours(Meta::GroupIn), IpVersion::V6.source().is(Ipv6Addr::UNSPECIFIED), vec![goto(EGRESS)]];
+    input.push(IpVersion::V6.restrict(rule("from any container", anonymous.concat())));
+    table.chains.insert("to-host".to_owned(), Hook::Input.filter(AFTER_IPVS, input));
+    add_chain(table, EGRESS, egress());
+    add_chain(table, PICKUP, midstream::label_rules());
+    Some(rule(
+        "to a container",
+        [is_ours(Meta::GroupOut), vec![Expression::Jump(PICKUP.to_owned())]].concat(),
+    ))
 }
 
-/// Returns the rules that evaluate a packet if `address` loads a container's address on another bridge.
-fn on_other_bridges(address: fn(IpVersion) -> Expression) -> [Rule; 2] {
-    IpVersion::ALL.map(|ip| {
-        ip.restrict(rule("on another bridge", vec![address(ip), within(&ip.name(SECONDARY)), goto(EVALUATE)]))
-    })
-}
-
-fn queries(server: Ipv4Addr) -> [Rule; 2] {
-    [Protocol::Udp, Protocol::Tcp].map(|protocol| {
-        let address = vec![IpVersion::V4.destination(), is(&server.octets())];
-        let port = vec![destination_port(), is(&DNS_PORT.to_be_bytes())];
-        IpVersion::V4.restrict(accept("DNS query", [address, is_protocol(protocol.number()), port].concat()))
-    })
+fn egress() -> Vec<Rule> {
+    let evaluate = || vec![goto(&End::Client.chain())];
+    let query = |protocol| {
+        let conditions = [IP_DADDR.is(DNS_ADDRESS), is_protocol(protocol), TH_DPORT.is(DNS_PORT)];
+        IpVersion::V4.restrict(accept("DNS query", conditions.concat()))
+    };
+    let is_link_local =
+        [icmp::is_to_link_local_group(), is_state(state::UNTRACKED | state::INVALID)].concat();
+    let mut rules = vec![
+        query(UDP),
+        query(TCP),
+        IpVersion::V6.restrict(accept("neighbour discovery", icmp::is_neighbour_discovery())),
+        IpVersion::V6.restrict(Blame::Source.drop(DropReason::PolicyLinkLocal, is_link_local)),
+    ];
+    rules.extend(icmp::error_rules());
+    rules.extend([
+        rule("initiator unknown", [midstream::is_labelled(), evaluate()].concat()),
+        accept("reply", vec![Expression::Ct(CtKey::Direction), is(&[1])]),
+        rule("to this host", evaluate()),
+    ]);
+    rules
 }

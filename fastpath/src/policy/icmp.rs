@@ -32,26 +32,32 @@ const PAIRS: u32 = Set::GROWING;
 
 /// Returns the rules of the chain `evaluate` that accept neighbour discovery and send ICMP errors to their own chains.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
-    let error = |protocol, ip: IpVersion| {
-        let go_on = vec![goto(&ip.name(ERROR))];
-        rule("ICMP error", [is_protocol(protocol), is_state(state::RELATED), go_on].concat())
-    };
-    vec![
+    let mut rules = vec![
         IpVersion::V6.restrict(accept("neighbour discovery", is_neighbour_discovery())),
         IpVersion::V6.restrict(accept(
             "left to the bridge table",
             [is_to_link_local_group(), is_state(state::UNTRACKED)].concat(),
         )),
-        error(ICMP, IpVersion::V4),
-        error(ICMPV6, IpVersion::V6),
-    ]
+    ];
+    rules.extend(error_rules());
+    rules
+}
+
+/// Returns the rules that send ICMP errors to their own chains.
+pub(super) fn error_rules() -> [Rule; 2] {
+    let error = |protocol, ip: IpVersion| {
+        let go_on = vec![goto(&ip.name(ERROR))];
+        rule("ICMP error", [is_protocol(protocol), is_state(state::RELATED), go_on].concat())
+    };
+    [error(ICMP, IpVersion::V4), error(ICMPV6, IpVersion::V6)]
 }
 
 /// Matches an IPv6 packet that is a neighbour solicitation or advertisement from this link, with at most one option and
 /// no extension headers.
 pub(super) fn is_neighbour_discovery() -> Vec<Expression> {
     let is_short = vec![IP6_LENGTH, Expression::AtMost(NEIGHBOUR_LENGTH.to_be_bytes().into())];
-    let kind = vec![ICMP_TYPE, Expression::AtLeast(vec![SOLICITATION]), Expression::AtMost(vec![ADVERTISEMENT])];
+    let kind =
+        vec![ICMP_TYPE, Expression::AtLeast(vec![SOLICITATION]), Expression::AtMost(vec![ADVERTISEMENT])];
     [IP6_NEXTHDR.is(ICMPV6), IP6_HOPLIMIT.is(NOT_ROUTED), is_short, kind].concat()
 }
 
@@ -95,10 +101,7 @@ fn errors(ip: IpVersion, ranges: &[IpNet]) -> Vec<Rule> {
         ip.restrict(accept("packet too big", conditions.collect()))
     };
     let mut rules = vec![
-        accept(
-            "routed through this host",
-            IIFNAME.not_within(BRIDGES),
-        ),
+        accept("routed through this host", IIFNAME.not_within(BRIDGES)),
         other_end(false),
         other_end(true),
         ip.restrict(accept("from the other end", sender)),

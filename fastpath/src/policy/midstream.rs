@@ -35,18 +35,25 @@ const MIDSTREAM: &str = "midstream";
 
 /// Returns the rules of the chain `evaluate` that label mid-stream pickups and send them to the chain `midstream`.
 pub(super) fn dispatch_rules() -> Vec<Rule> {
-    let label = || vec![Expression::Value(MIDSTREAM_LABEL.to_vec()), Expression::SetCt(CtKey::Labels)];
-    let no_beginning = vec![
-        TCP_FLAGS,
-        Expression::Masked(vec![SYN | ACK]),
-        Expression::IsNot(vec![SYN]),
-    ];
-    let young = META_L4PROTO.within("young");
-    let labelled = vec![
+    let mut rules = label_rules();
+    rules.push(rule("initiator unknown", [is_labelled(), vec![goto(MIDSTREAM)]].concat()));
+    rules
+}
+
+/// Matches the packets of a connection that was picked up mid-stream.
+pub(super) fn is_labelled() -> Vec<Expression> {
+    vec![
         Expression::Ct(CtKey::Labels),
         Expression::Masked(MIDSTREAM_LABEL.to_vec()),
         Expression::IsNot(vec![0; 16]),
-    ];
+    ]
+}
+
+/// Returns the rules that label mid-stream pickups.
+pub(super) fn label_rules() -> Vec<Rule> {
+    let label = || vec![Expression::Value(MIDSTREAM_LABEL.to_vec()), Expression::SetCt(CtKey::Labels)];
+    let no_beginning = vec![TCP_FLAGS, Expression::Masked(vec![SYN | ACK]), Expression::IsNot(vec![SYN])];
+    let young = META_L4PROTO.within("young");
     vec![
         rule(
             "TCP picked up mid-stream",
@@ -56,7 +63,6 @@ pub(super) fn dispatch_rules() -> Vec<Rule> {
             "UDP picked up mid-stream",
             [is_state(state::NEW), young, looks_like_a_reply(), label()].concat(),
         ),
-        rule("initiator unknown", [labelled, vec![goto(MIDSTREAM)]].concat()),
     ]
 }
 

@@ -60,7 +60,6 @@ pub(crate) const ASKED: (&str, Key) = ("asked", Key::InterfaceIpv4);
 const ASKED_TIMEOUT: u64 = 30;
 const ASKED_SIZE: u32 = 1024;
 
-
 /// The container ports that may send and receive frames. All other container ports of the bridge are closed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Permits {

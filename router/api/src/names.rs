@@ -5,16 +5,12 @@
 //! different namespaces never collide. Other DNS names, such as `xmpp.meet.example`, are in a [`Registration`].
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+pub use weft_policy::DNS_ADDRESS;
 
 use crate::{Attachment, Health};
-
-/// The link-local address on which every router serves DNS to its containers (UDP and TCP port 53). It is the same on
-/// all hosts, so one resolver setting works wherever a container runs.
-pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 32, 53);
 
 /// The domain of the containers' names: the container `web` is `web.weft.internal`.
 pub const DNS_DOMAIN: &str = "weft.internal";

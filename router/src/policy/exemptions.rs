@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_fastpath::{HostAccess, Member};
+use weft_fastpath::Member;
 use weft_policy::{
     Action, Block, Direction, Endpoint, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier,
 };
@@ -41,7 +41,6 @@ impl Exemptions {
         let member = |address: &IpAddr| Member {
             addresses: [*address].into(),
             other_ports: Vec::new(),
-            host_access: HostAccess::All,
             endpoints: policies.at(*address),
         };
         elsewhere.map(member).collect()

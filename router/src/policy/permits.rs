@@ -3,8 +3,8 @@
 //! [`permit`] is the only function that makes one. Its two arguments are proofs that only this module can construct:
 //! that the container's identity is final, and that the policies for it are known.
 
-use weft_api::{Code, DNS_ADDRESS, Installation, Problem};
-use weft_fastpath::{HostAccess, Member};
+use weft_api::{Code, Installation, Problem};
+use weft_fastpath::Member;
 
 use super::LocalContainer;
 use super::applied::AppliedPolicies;
@@ -102,8 +102,7 @@ struct KnownPolicies(Vec<u32>);
 /// Returns the kernel's entry for a container. A container that no policy selects gets one too.
 fn permit(Identified(container): &Identified<'_>, KnownPolicies(endpoints): KnownPolicies) -> Member {
     let addresses = container.addresses.iter().copied().chain([container.link_local]).collect();
-    let host_access = if container.is_docker { HostAccess::NameServer(DNS_ADDRESS) } else { HostAccess::All };
-    Member { addresses, other_ports: Vec::new(), endpoints, host_access }
+    Member { addresses, other_ports: Vec::new(), endpoints }
 }
 
 /// A container's indices in the resolved policies, by source.

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use rayon::prelude::*;
-use weft_fastpath::{BridgeName, Enforcement, HostAccess, Marks, Member};
+use weft_fastpath::{BridgeName, Enforcement, Marks, Member};
 use weft_nftables::{Table, state};
 use weft_policy::{Connection, Kind, Object, Objects, Protocol};
 
@@ -58,10 +58,7 @@ fn ingress(objects: &Objects) -> Option<Table> {
 fn members(objects: &Objects, positions: Range<u32>) -> BTreeMap<String, Member> {
     let member = |at: u32| {
         let addresses = objects.pods[at as usize].addresses.clone();
-        (
-            format!("wv{at}"),
-            Member { addresses, other_ports: Vec::new(), endpoints: vec![at], host_access: HostAccess::All },
-        )
+        (format!("wv{at}"), Member { addresses, other_ports: Vec::new(), endpoints: vec![at] })
     };
     positions.map(member).collect()
 }

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::prelude::*;
 use weft_api::{PolicyUpdate, SentPolicies};
-use weft_fastpath::{BridgeName, Enforcement, HostAccess, Marks, Member};
+use weft_fastpath::{BridgeName, Enforcement, Marks, Member};
 use weft_kube::confirmation::Namespace;
 use weft_kube::pods::CachedPod;
 use weft_kube::policies::{CachedNode, Cluster, Updates};
@@ -157,7 +157,6 @@ impl World {
                 addresses: [[10, 33, 0, number].into()].into(),
                 other_ports: Vec::new(),
                 endpoints: own.map(|(_, index)| index).collect(),
-                host_access: HostAccess::All,
             };
             (format!("wv{number}"), member)
         });

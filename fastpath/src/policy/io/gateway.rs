@@ -122,10 +122,7 @@ impl GatewayPorts {
     }
 
     pub(super) fn bridge(&self) -> GatewayBridge {
-        GatewayBridge {
-            subnets: self.subnets.clone(),
-            is_shared: self.is_shared,
-        }
+        GatewayBridge { subnets: self.subnets.clone(), is_shared: self.is_shared }
     }
 }
 
