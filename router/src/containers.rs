@@ -25,7 +25,7 @@ pub mod receivers;
 mod recovery;
 mod request;
 pub(crate) mod reservations;
-mod schema;
+pub(crate) mod schema;
 mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};

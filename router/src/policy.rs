@@ -19,6 +19,7 @@ mod dns_clients;
 mod docker;
 pub mod entries;
 mod exemptions;
+pub(crate) mod host_ports;
 mod journal;
 mod kubernetes;
 mod lagging;
@@ -37,7 +38,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ipnet::IpNet;
-use weft_api::{ApiError, ContainerLabels, PodName, PolicyUpdate};
+use weft_api::{ApiError, ContainerLabels, DockerHeartbeat, PodName, PolicyUpdate};
+use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
@@ -53,11 +55,13 @@ pub(crate) use denials::Denials;
 pub(crate) use dns_clients::DnsClients;
 use entries::{AppliedPolicy, PolicyHash, PolicyState};
 pub(crate) use exemptions::{Exemption, Exemptions};
+use host_ports::HostPorts;
 pub use journal::JournalWrite;
 use kubernetes::Kubernetes;
 pub(crate) use lagging::Lagging;
 pub(crate) use permits::Wait;
 use permits::{Admission, Endpoints, Identification};
+pub(crate) use resolved::Outcome;
 use resolved::{Closed, Resolved};
 
 /// After this many changes of addresses and of set elements, the rules are recomputed, which checks their size limits.
@@ -79,6 +83,11 @@ pub(crate) struct PolicyEngine {
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
     with_host_resolver: BTreeSet<String>,
+    /// The ports that Docker publishes, by container id.
+    docker_ports: BTreeMap<String, Vec<String>>,
+    /// This host's addresses and published ports, and whether our record may have others.
+    host_ports: HostPorts,
+    has_new_host_ports: bool,
     /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the remote containers that
     /// they name. Rules computed without those would interrupt allowed connections.
     may_inherit: bool,
@@ -142,6 +151,7 @@ impl<'a> Workloads<'a> {
             host_veth: attachment.key.host_veth(settings),
             addresses: containers.all_addresses(attachment),
             link_local: attachment.mac.link_local().into(),
+            ports: attachment.ports().to_vec(),
             since: attachment.since,
             is_docker: attachment.is_docker(),
             identity: match attachment {
@@ -172,6 +182,8 @@ struct LocalContainer {
     addresses: BTreeSet<IpAddr>,
     /// The container's autoconfigured IPv6 link-local address.
     link_local: IpAddr,
+    /// The ports that Weft publishes for it on the host.
+    ports: Vec<PublishedPort>,
     identity: Identification,
     is_docker: bool,
     /// When the container was attached.
@@ -262,6 +274,10 @@ impl PolicyEngine {
         mesh: &mut Mesh,
         now: Instant,
     ) {
+        if std::mem::take(&mut self.has_new_host_ports) {
+            let entry = (!self.is_empty()).then(|| self.host_ports.truncated());
+            mesh.set(&(), entry.as_ref(), now);
+        }
         let in_kernel = in_kernel.filter(|_| self.applied.are_readable());
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
@@ -334,12 +350,18 @@ impl PolicyEngine {
         changed
     }
 
-    /// Sets the ids of the containers whose DNS queries Docker forwards from the host.
-    pub(crate) fn set_host_resolvers(&mut self, ids: &BTreeSet<String>) {
-        if self.with_host_resolver != *ids {
-            self.with_host_resolver.clone_from(ids);
+    /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it publishes.
+    pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
+        if self.with_host_resolver != heartbeat.with_host_resolver || self.docker_ports != heartbeat.ports {
+            self.with_host_resolver.clone_from(&heartbeat.with_host_resolver);
+            self.docker_ports.clone_from(&heartbeat.ports);
             self.containers_changed();
         }
+    }
+
+    /// Returns this host's addresses and published ports. They are current only while there are policies.
+    pub(crate) fn host_ports(&self) -> &HostPorts {
+        &self.host_ports
     }
 
     /// Returns the local containers' non-Weft interfaces.
@@ -483,6 +505,8 @@ impl PolicyEngine {
         let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
+        self.host_ports = HostPorts::new(&workloads.here, &self.docker_ports, &self.others);
+        self.has_new_host_ports = true;
         self.egress_version += 1;
         self.moves = 0;
         self.changed = false;
@@ -510,7 +534,11 @@ impl PolicyEngine {
         // Build the kernel rules, omitting the rules of policies that exceed the size limits.
         let enforced = members.values().chain(&backends);
         fit_into_kernel(&mut policies, enforced.flat_map(|one| &one.endpoints));
-        let open = self.exemptions.open(&policies);
+        let aliases = others::aliases(&workloads.here, &members);
+        let mut open = self.exemptions.open(&policies);
+        if !aliases.is_empty() {
+            open.to_mut().add_aliases(&aliases);
+        }
         let enforcement =
             Enforcement::new(bridge, &workloads.ranges, &open, &members, &backends, &self.marks);
 
@@ -528,6 +556,7 @@ impl PolicyEngine {
         let is_protected = self.had_policy && !(self.is_empty() && closed.is_empty());
         let resolved = Resolved {
             policies: Arc::new(policies),
+            aliases,
             enforced,
             restricts_egress,
             gaps,

@@ -13,6 +13,7 @@ mod desired;
 pub mod election;
 pub mod entries;
 mod hosts;
+mod lookup;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

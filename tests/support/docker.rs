@@ -68,11 +68,7 @@ impl Docker {
         std::fs::copy(resolver, home.join("run/resolv.conf"))?;
         let run = fabric.home().file_name().unwrap_or_default().to_string_lossy();
         let cgroup = format!("/{run}-{}-docker", host.name());
-        let mut dockerd = with_own_run(&home, Path::new("dockerd"));
-        dockerd.args(["--host", "unix:///run/docker.sock", "--pidfile", "/run/docker.pid"]);
-        dockerd.args(["--storage-driver", "vfs", "--cgroup-parent", &cgroup]);
-        dockerd.arg("--data-root").arg(home.join("data")).arg("--exec-root").arg(home.join("exec"));
-        let daemon = Process::start(host.netns(), dockerd, &home.with_extension("log"))?;
+        let daemon = start_daemon(host.netns(), &home, &cgroup)?;
         let log = home.with_file_name(format!("{}-weft-docker.log", host.name()));
         let (netns, router) = (host.netns().clone(), host.socket());
         let plugin = start_plugin(&netns, &home, &router, &log)?;
@@ -128,6 +124,17 @@ impl Docker {
         Ok(printed.trim_end().to_owned())
     }
 
+    /// Stops Docker and starts it again, without waiting until it answers.
+    ///
+    /// # Errors
+    /// When it does not stop in time.
+    pub fn restart(&mut self) -> Result<()> {
+        self.daemon.signal(Signal::SIGTERM)?;
+        self.daemon.wait(START)?;
+        self.daemon = start_daemon(&self.netns, &self.home, &self.cgroup)?;
+        Ok(())
+    }
+
     /// Kills the plugin with SIGKILL.
     pub fn kill_plugin(&mut self) {
         self.plugin.kill();
@@ -148,6 +155,14 @@ fn with_own_run(home: &Path, program: &Path) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", OWN_RUN, "sh"]).arg(home.join("run")).arg(program);
     command
+}
+
+fn start_daemon(netns: &Netns, home: &Path, cgroup: &str) -> Result<Process> {
+    let mut dockerd = with_own_run(home, Path::new("dockerd"));
+    dockerd.args(["--host", "unix:///run/docker.sock", "--pidfile", "/run/docker.pid"]);
+    dockerd.args(["--storage-driver", "vfs", "--cgroup-parent", cgroup]);
+    dockerd.arg("--data-root").arg(home.join("data")).arg("--exec-root").arg(home.join("exec"));
+    Process::start(netns, dockerd, &home.with_extension("log"))
 }
 
 /// Starts `weft-docker`: `WEFT_DOCKER_BIN`, or the one beside `weft`.

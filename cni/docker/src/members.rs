@@ -168,6 +168,17 @@ struct Settings {
     /// The path of the container's network namespace.
     #[serde(rename = "SandboxKey", default)]
     sandbox: PathBuf,
+    /// The host ports of each `PORT/PROTOCOL` of the container.
+    #[serde(rename = "Ports")]
+    ports: Option<BTreeMap<String, Option<Vec<Binding>>>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Binding {
+    #[serde(rename = "HostIp", default)]
+    address: String,
+    #[serde(rename = "HostPort", default)]
+    port: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -235,6 +246,20 @@ impl Container {
     /// Returns what Docker says about the container. Docker does not show that a container is stopping.
     pub(crate) fn health(&self) -> Health {
         self.state.health()
+    }
+
+    /// Returns the published ports, as `ADDRESS:HOST_PORT:CONTAINER_PORT/PROTOCOL`.
+    pub(crate) fn published_ports(&self) -> Vec<String> {
+        let mut ports = Vec::new();
+        for (inner, bindings) in self.settings.ports.iter().flatten() {
+            ports.extend(
+                bindings
+                    .iter()
+                    .flatten()
+                    .map(|Binding { address, port }| format!("{address}:{port}:{inner}")),
+            );
+        }
+        ports
     }
 
     /// Returns how the container is stopped.

@@ -3,20 +3,22 @@
 //! The whole range is on-link for a pod, so a pod cannot reach a service whose cluster IP is in it. And if kube-proxy
 //! has a `clusterCIDR`, it masquerades every client outside that range.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::Value;
 use weft_api::{Code, Problem};
 
 /// The prefix length of candidate pod ranges. Before Kubernetes 1.33, a /12 is also the largest allowed service CIDR.
 const PREFIX: u8 = 12;
+/// `fc00::/7` (RFC 4193).
+const UNIQUE_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0), 7);
 
 /// What is known about the service CIDR.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceCidr {
     /// The ranges in the `ServiceCIDR` objects.
-    Ranges(Vec<Ipv4Net>),
+    Ranges(Vec<IpNet>),
     /// Before Kubernetes 1.33, only the first address is known: the cluster IP of the `kubernetes` service.
     First(Ipv4Addr),
 }
@@ -39,7 +41,7 @@ impl Networks {
         let tens = (32..=240).step_by(16).map(|second| [10, second]);
         let others = tens.chain([[172, 16], [100, 80]]);
         let others = others.map(|[first, second]| Ipv4Net::new_assert([first, second, 0, 0].into(), PREFIX));
-        let others = others.filter(|range| free(range, &self.possible()));
+        let others = others.filter(|range| free(range, &ipv4(&self.possible())));
         self.proxy.filter(usable).into_iter().chain(others).find(|range| free(range, taken))
     }
 
@@ -75,19 +77,25 @@ impl Networks {
     /// Returns the ranges that are known to be part of the service CIDR.
     fn certain(&self) -> Vec<Ipv4Net> {
         match &self.services {
-            ServiceCidr::Ranges(ranges) => ranges.clone(),
+            ServiceCidr::Ranges(ranges) => ipv4(ranges),
             ServiceCidr::First(address) => vec![Ipv4Net::from(*address)],
         }
     }
 
     /// Returns the ranges that may be part of the service CIDR. If only its first address is known, the largest
-    /// possible range is assumed, which has the prefix length [`PREFIX`].
-    fn possible(&self) -> Vec<Ipv4Net> {
+    /// possible range is assumed, which is a /12, and for IPv6 all unique local addresses.
+    pub fn possible(&self) -> Vec<IpNet> {
         match &self.services {
             ServiceCidr::Ranges(ranges) => ranges.clone(),
-            ServiceCidr::First(address) => vec![Ipv4Net::new_assert(*address, PREFIX).trunc()],
+            ServiceCidr::First(address) => {
+                vec![Ipv4Net::new_assert(*address, PREFIX).trunc().into(), UNIQUE_LOCAL.into()]
+            }
         }
     }
+}
+
+fn ipv4(ranges: &[IpNet]) -> Vec<Ipv4Net> {
+    ranges.iter().filter_map(|range| if let IpNet::V4(four) = range { Some(*four) } else { None }).collect()
 }
 
 /// Returns a warning if new nodes would get another range than this one. `recorded` is in the ConfigMap `weft-range`.
@@ -140,8 +148,9 @@ mod tests {
 
     /// `services` is a CIDR, or the first service address on an old cluster. `proxy` may be empty.
     fn networks(services: &str, proxy: &str) -> Networks {
-        let services =
-            services.parse().map_or_else(|_| ServiceCidr::Ranges(vec![net(services)]), ServiceCidr::First);
+        let services = services
+            .parse()
+            .map_or_else(|_| ServiceCidr::Ranges(vec![net(services).into()]), ServiceCidr::First);
         Networks { services, proxy: proxy.parse().ok() }
     }
 

@@ -77,6 +77,8 @@ pub enum Response {
     CniAttached(Box<CniAttached>),
     /// The ids of the Docker containers that may not query every resolver, of those that a heartbeat has asked about.
     RestrictedDns(std::collections::BTreeSet<String>),
+    /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
+    DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),
 }
 
 /// The reply envelope on both sockets: a response or an error.

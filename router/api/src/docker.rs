@@ -1,6 +1,7 @@
 //! What `weft-docker` tells the router about itself, for `weft status` and `weft doctor`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,12 @@ pub struct DockerHeartbeat {
     /// The ids of the attachments whose containers have a static address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub with_static_address: BTreeSet<String>,
+    /// The ports that Docker publishes, as `ADDRESS:HOST_PORT:CONTAINER_PORT/PROTOCOL`, by the id of the attachment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, Vec<String>>,
+    /// The paths at which a container's network namespace may be found, by the id of the attachment.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub namespaces: BTreeMap<String, Vec<PathBuf>>,
     /// The subnets from which the Weft networks of this host allocate addresses, such as `10.32.0.0/12`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pools: BTreeSet<String>,

@@ -152,6 +152,9 @@ pub enum Request {
     },
     /// Report that `weft-docker` is running. Answered with `Response::Done`.
     DockerHeartbeat(DockerHeartbeat),
+    /// The network namespaces of the Docker containers; answered with `Response::DockerNamespaces`.
+    #[serde(deserialize_with = "no_fields")]
+    DockerNamespaces,
     /// Give the host an address on the bridge; answered with `Response::Addresses`.
     Expose {
         /// The address with its prefix length; by default the router allocates one.
@@ -268,6 +271,11 @@ pub enum Request {
     SetProblems {
         /// The problems to show in `weft status` and `weft doctor`.
         problems: Vec<Problem>,
+    },
+    /// Set the service CIDRs of Kubernetes. They are lost when the router restarts. Answered with `Response::Done`.
+    SetServiceRanges {
+        /// The networks that may hold cluster IPs.
+        ranges: Vec<ipnet::IpNet>,
     },
     /// Replace the VIPs of Kubernetes `LoadBalancer` services. Answered with `Response::Done`.
     SetServices {

@@ -141,6 +141,7 @@ impl Context<'_> {
             | Response::Joined { .. }
             | Response::Removed { .. }
             | Response::PeerName(_)
+            | Response::DockerNamespaces(_)
             | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),
         }?;

@@ -31,5 +31,6 @@ pub enum Kind {
     ContainerMtu = 38,
     RoutedSubnet = 39,
     RouteApproval = 40,
+    HostPorts = 41,
     MulticastGroups = 46,
 }

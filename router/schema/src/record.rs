@@ -210,6 +210,26 @@ pub struct PolicyState {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
+pub struct HostPorts {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "2")]
+    pub publishers: Vec<Publisher>,
+    #[prost(bool, tag = "3")]
+    pub is_truncated: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Publisher {
+    #[prost(bytes, repeated, tag = "1")]
+    pub addresses: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "2")]
+    pub ports: Vec<PublishedPort>,
+    #[prost(bytes, optional, tag = "3")]
+    pub proxy: Option<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct Denied {
     #[prost(string, tag = "1")]
     pub time: String,

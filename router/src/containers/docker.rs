@@ -2,7 +2,8 @@
 //!
 //! The router cannot probe the plugin's socket, which only root may open and which may be in another mount namespace.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
@@ -50,6 +51,11 @@ impl DockerPlugin {
         let lacks_network = heartbeat.has_networks == Some(false) && heartbeat.error.is_none();
         let without_network_since = lacks_network.then(|| self.without_network_since.unwrap_or(now));
         *self = Self { last: Some(heartbeat.clone()), since: now, without_network_since };
+    }
+
+    /// Returns the paths of each container's network namespace, by the id of its attachment.
+    pub(crate) fn namespaces(&self) -> BTreeMap<String, Vec<PathBuf>> {
+        self.last.as_ref().map(|last| last.namespaces.clone()).unwrap_or_default()
     }
 
     /// Whether the plugin is running; `None` if it is neither running nor needed, or still has time to report.

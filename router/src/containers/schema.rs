@@ -99,7 +99,7 @@ impl Schema for Pod {
     }
 }
 
-fn port_to_wire(port: &PublishedPort) -> wire::PublishedPort {
+pub(crate) fn port_to_wire(port: &PublishedPort) -> wire::PublishedPort {
     wire::PublishedPort {
         protocol: port.host.protocol as u32,
         host_address: port.host.address.to_wire(),
@@ -108,7 +108,7 @@ fn port_to_wire(port: &PublishedPort) -> wire::PublishedPort {
     }
 }
 
-fn port_from_wire(wire: wire::PublishedPort) -> Result<PublishedPort, Unreadable> {
+pub(crate) fn port_from_wire(wire: wire::PublishedPort) -> Result<PublishedPort, Unreadable> {
     let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u32 == wire.protocol);
     let host = HostPort {
         protocol: protocol.ok_or(Unreadable)?,

@@ -19,6 +19,7 @@ use crate::peers::entries::{
 };
 use crate::peers::network::Network;
 use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
+use crate::policy::host_ports::HostPorts;
 use crate::routes::entries::{RouteApproval, RoutedSubnet};
 use crate::vip::election::Candidate;
 use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
@@ -51,6 +52,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::EgressUsers => entry.reencode::<EgressUsers>(),
         Kind::Denied => entry.reencode::<Denied>(),
         Kind::Reservation => entry.reencode::<Reservation>(),
+        Kind::HostPorts => entry.reencode::<HostPorts>(),
         Kind::PolicyState => entry.reencode::<PolicyState>(),
         Kind::VxlanSource => entry.reencode::<VxlanSource>(),
         Kind::Lease => entry.reencode::<Lease>(),

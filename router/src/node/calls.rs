@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use ipnet::Ipv4Net;
+use ipnet::{IpNet, Ipv4Net};
 use weft_api::{
     ApiError, CniLease, CniName, ContainerLabels, DockerHeartbeat, PodAddresses, PolicyUpdate, Problem,
     Request, Response, SentPolicies, ServiceAddress, Vips, selectable_labels,
@@ -26,8 +26,8 @@ use crate::containers::names;
 use crate::peers::Peers;
 use crate::policy::Lagging;
 use crate::reconcile::{Inspection, Pending, UpdateTracker};
-use crate::status::Overview;
 use crate::status::counters::{Document, Observations};
+use crate::status::{Overview, verdict};
 use crate::store::Durability;
 
 /// The longest time that a call waits for the reachable hosts to enforce the applied policies.
@@ -105,6 +105,7 @@ impl Calls<'_> {
             Request::SetNames { id, names, labels } => self.set_names(id, names, labels),
             Request::Register { id, registration } => self.register(id, registration),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
+            Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(self.local.docker.namespaces()))),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
             Request::CniCheck(name) => Ok(Now(self.local.containers.check(&name.clone().into())?)),
             Request::CniGc { network, valid } => Ok(self.collect_garbage(network, valid)),
@@ -128,6 +129,7 @@ impl Calls<'_> {
                 ..PolicyUpdate::default()
             }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
+            Request::SetServiceRanges { ranges } => Ok(self.set_service_ranges(ranges)),
             Request::SetServices { services } => Ok(self.set_services(services)),
             Request::SetPodAddresses(pods) => Ok(self.set_pod_addresses(pods)),
             Request::PolicyDrops => Ok(Now(Response::Denied(self.local.denials.all(&self.peers.network)))),
@@ -239,7 +241,7 @@ impl Calls<'_> {
     fn note_docker_plugin(&mut self, heartbeat: &DockerHeartbeat) -> Success {
         self.local.docker.handle_heartbeat(heartbeat, &mut self.local.containers, self.now);
         let asked = &heartbeat.with_host_resolver;
-        self.local.policies.set_host_resolvers(asked);
+        self.local.policies.follow_docker(heartbeat);
         Success::Now(Response::RestrictedDns(asked & &self.local.policies.resolved().restricted_dns))
     }
 
@@ -401,6 +403,11 @@ impl Calls<'_> {
         Success::Now(done())
     }
 
+    fn set_service_ranges(&mut self, ranges: &[IpNet]) -> Success {
+        self.observed.service_ranges = Some(ranges.to_vec());
+        Success::Now(done())
+    }
+
     fn set_services(&mut self, services: &[ServiceAddress]) -> Success {
         let egress = self.local.vips.kubernetes().egress.clone();
         self.set_vips(Vips { services: services.to_vec(), egress })
@@ -438,8 +445,7 @@ impl Calls<'_> {
 
     fn test_policies(&self, from: &str, to: &str, port: &str) -> Attempt {
         let (policies, network) = (&self.local.policies, &self.peers.network);
-        let (verdict, ends) =
-            policies.resolved().evaluate((from, to, port), &self.local.workloads(), policies.pods())?;
+        let (verdict, ends) = verdict::evaluate(&self.overview(), from, to, port)?;
         let lagging = self.wait_for(policies.lagging(network).hosting(&ends, network))?;
         Ok(Success::Now(Response::PolicyVerdict(lagging.qualify(verdict))))
     }

@@ -9,7 +9,7 @@ use weft_gossip::Mesh;
 use weft_policy::{Connection, Protocol};
 
 use super::entries::Denied;
-use super::{PolicyEngine, Workloads, others};
+use super::{PolicyEngine, Workloads};
 use crate::peers::network::Network;
 
 /// The number of locally denied connections that are kept, and how many of the newest are gossiped.
@@ -22,6 +22,8 @@ const TEXT_LIMIT: usize = 200;
 /// The rate limit for gossiping denials. A router waits this long, times the number of routers, between updates, so
 /// that each router receives at most ten updates a second.
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(100);
+/// The policy and direction of a connection that the policies allow by now, as when its client was not known yet.
+const UNKNOWN: &str = "unknown";
 /// `IPPROTO_ICMP` and `IPPROTO_ICMPV6`.
 const ICMP: [u8; 2] = [1, 58];
 
@@ -46,7 +48,7 @@ impl Denials {
         engine: &PolicyEngine,
         workloads: &Workloads<'_>,
     ) {
-        let Some(denied) = explain(engine, connection, (time, host), workloads) else { return };
+        let denied = explain(engine, connection, (time, host), workloads);
         *self.counts.entry((denied.policy.clone(), denied.direction.clone())).or_default() += 1;
         let number = self.kept.back().map_or(0, |(last, _)| last + 1);
         self.kept.push_back((number, denied));
@@ -105,36 +107,43 @@ impl Denials {
     }
 }
 
-/// Finds the policies that denied a connection. Returns `None` if the current policies allow it.
+/// Finds the policies that denied a connection. The kernel has dropped it, so it is reported even if none does.
 fn explain(
     engine: &PolicyEngine,
     (protocol, client, server): (u8, SocketAddr, SocketAddr),
     (time, host): (&str, &str),
     workloads: &Workloads<'_>,
-) -> Option<DeniedConnection> {
+) -> DeniedConnection {
     let known = Protocol::ALL.into_iter().find(|known| known.number() == protocol);
-    let ends =
-        [client, server].map(|end| others::own_address(engine.other_interfaces(), &workloads.here, end.ip()));
-    let connection =
-        Connection { client: ends[0], server: ends[1], port: known.map(|known| (known, server.port())) };
-    let denial = connection.evaluate(engine.resolved().policies()).err()?;
-    let [from, to] = ends.map(|end| {
-        engine.resolved().name_of(end, workloads, engine.pods()).chars().take(TEXT_LIMIT).collect()
+    let resolved = engine.resolved();
+    let ends = [client, server].map(|end| resolved.own_address(end.ip()));
+    // A link-local address has the policies of its container, but no selector matches it.
+    let owners = ends.map(|end| {
+        let owner = workloads.here.iter().find(|container| container.link_local == end);
+        owner.and_then(|owner| owner.addresses.last().copied()).unwrap_or(end)
     });
+    let port = known.map(|known| (known, server.port()));
+    let deny = |client, server| Connection { client, server, port }.evaluate(resolved.policies()).err();
+    let (policy, direction) = match deny(owners[0], ends[1]).or_else(|| deny(ends[0], owners[1])) {
+        Some(denial) => (denial.policies.join(", "), denial.direction.as_str()),
+        None => (UNKNOWN.to_owned(), UNKNOWN),
+    };
+    let [from, to] =
+        owners.map(|end| resolved.name_of(end, workloads, engine.pods()).chars().take(TEXT_LIMIT).collect());
     let port = match known {
         Some(Protocol::Tcp) => server.port().to_string(),
         Some(known) => format!("{}/{}", server.port(), known.as_str().to_lowercase()),
         None if ICMP.contains(&protocol) => "icmp".to_owned(),
         None => format!("protocol {protocol}"),
     };
-    Some(DeniedConnection {
+    DeniedConnection {
         time: time.to_owned(),
         from,
         to,
         port,
         from_port: client.port(),
-        policy: denial.policies.join(", ").chars().take(TEXT_LIMIT).collect(),
-        direction: denial.direction.as_str().to_owned(),
+        policy: policy.chars().take(TEXT_LIMIT).collect(),
+        direction: direction.to_owned(),
         host: host.to_owned(),
-    })
+    }
 }

@@ -98,19 +98,34 @@ pub(super) fn ports(others: &SecondaryInterfaces, host_veth: &str) -> impl Itera
     })
 }
 
-/// Maps a local container's address on another bridge to its Weft address. Other addresses are returned unchanged.
-pub(super) fn own_address(others: &SecondaryInterfaces, here: &[LocalContainer], address: IpAddr) -> IpAddr {
-    let owner = here.iter().find(|one| has_address(others, one, address));
-    let own = owner.and_then(|owner| owner.addresses.iter().find(|own| own.is_ipv4() == address.is_ipv4()));
-    own.copied().unwrap_or(address)
+/// Returns a container's addresses on non-Weft bridges.
+pub(super) fn addresses(
+    others: &SecondaryInterfaces,
+    container: &LocalContainer,
+) -> impl Iterator<Item = IpAddr> {
+    let interfaces = container.host_veth.as_ref().and_then(|host_veth| others.containers.get(host_veth));
+    let ports = interfaces.into_iter().flatten().filter_map(|interface| match interface {
+        SecondaryInterface::Bridged(port) => Some(port),
+        SecondaryInterface::Weft(_) | SecondaryInterface::Unenforced(_) => None,
+    });
+    ports.flat_map(|port| &port.addresses).copied()
 }
 
-/// Whether a container has this address on another bridge.
-fn has_address(others: &SecondaryInterfaces, container: &LocalContainer, address: IpAddr) -> bool {
-    let mut interfaces =
-        container.host_veth.as_ref().and_then(|end| others.containers.get(end)).into_iter().flatten();
-    interfaces
-        .any(|one| matches!(one, SecondaryInterface::Bridged(port) if port.addresses.contains(&address)))
+/// Maps the addresses of `members` on non-Weft bridges to their Weft addresses, of the same IP version if possible.
+pub(super) fn aliases(
+    here: &[LocalContainer],
+    members: &BTreeMap<String, Member>,
+) -> BTreeMap<IpAddr, IpAddr> {
+    let mut aliases = BTreeMap::new();
+    for container in here {
+        let member = container.host_veth.as_ref().and_then(|host_veth| members.get(host_veth));
+        let ports = member.into_iter().flat_map(|member| &member.other_ports);
+        for alias in ports.flat_map(|port| &port.addresses) {
+            let own = container.addresses.iter().min_by_key(|own| own.is_ipv4() != alias.is_ipv4());
+            aliases.extend(own.map(|own| (*alias, *own)));
+        }
+    }
+    aliases
 }
 
 /// Lists the interfaces of these containers on which policies are not enforced.

@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_api::{ApiError, Code, PodName, PolicyVerdict, PolicyView, Problem};
+use weft_api::{ApiError, Code, PodName, PolicyView, Problem};
 use weft_ipam::arbiter::Timestamp;
-use weft_policy::{Connection, Direction, Endpoint, Group, PodIndex, Policies, Protocol, describe};
+use weft_policy::{Connection, Denial, Direction, Endpoint, Group, PodIndex, Policies, describe};
 
 use super::others::{Gap, GapKind};
 use super::permits::Wait;
 use super::{Listed, LocalContainer, Workloads};
 use crate::peers::network::Network;
 
-/// The most pairs of containers that one `weft policy test` evaluates, because the control plane waits for it.
-const PAIR_LIMIT: usize = 1024;
 /// Every Docker container is closed until its names arrive. That is a problem only after this many milliseconds.
 const NAMING_TIME: u64 = 3_000;
 
@@ -23,6 +21,8 @@ const NAMING_TIME: u64 = 3_000;
 #[derive(Debug, Default)]
 pub(crate) struct Resolved {
     pub(super) policies: Arc<Policies>,
+    /// The Weft address for each address that a local container has on another bridge.
+    pub(super) aliases: BTreeMap<IpAddr, IpAddr>,
     /// The addresses whose policies this host enforces: those of its containers, and of the backends of VIPs.
     pub(super) enforced: BTreeSet<IpAddr>,
     /// Whether a container of this host has an egress policy.
@@ -35,6 +35,17 @@ pub(crate) struct Resolved {
     pub(super) closed: Vec<Closed>,
     /// The ids of the Docker containers of this host that may not query every resolver.
     pub(crate) restricted_dns: BTreeSet<String>,
+}
+
+/// What happens to a connection.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    /// The connection as the rules see it.
+    pub(crate) connection: Connection,
+    /// Why it is dropped; `None` if it is allowed.
+    pub(crate) denial: Option<String>,
+    /// The addresses on whose hosts that depends.
+    pub(crate) deciding: Vec<IpAddr>,
 }
 
 /// A container without a permit.
@@ -142,74 +153,51 @@ impl Resolved {
         problems
     }
 
-    /// Computes the verdict that the client's and server's hosts would give a connection. Either end may be remote.
-    /// If a name has several containers, the connection counts as allowed only if it is between all of them.
-    /// Also returns the addresses of the ends on whose hosts the verdict depends.
-    pub(crate) fn evaluate(
-        &self,
-        (from, to, port): (&str, &str, &str),
-        workloads: &Workloads<'_>,
-        pods: &PodIndex,
-    ) -> Result<(PolicyVerdict, Vec<IpAddr>), ApiError> {
-        let port = parse(port)?;
-        let clients = self.addresses_called(from, workloads, pods)?;
-        let servers = self.addresses_called(to, workloads, pods)?;
-        if clients.len() * servers.len() > PAIR_LIMIT {
-            return Err(ApiError::usage(format!(
-                "{from} and {to} are too many containers; specify an IP address"
-            )));
-        }
-        let ends = clients.iter().flat_map(|client| servers.iter().map(move |server| (client, server)));
-        let mut pairs: Vec<(IpAddr, IpAddr)> =
-            ends.filter_map(|(one, other)| same_family(one, other)).collect();
-        if pairs.len() > 1 {
-            pairs.retain(|(client, server)| client != server); // Between replicas, only the others are meant.
-        }
-        let results: Vec<_> = pairs.iter().map(|pair| (pair, self.evaluate_pair(*pair, port))).collect();
-        let denied: Vec<_> = results.iter().filter(|(_, (verdict, _))| !verdict.allowed).collect();
-        let ((client, server), (verdict, _)) =
-            denied.first().copied().or(results.first()).ok_or_else(|| {
-                ApiError::usage(format!("{from} and {to} have no addresses of the same IP version"))
-            })?;
-        let mut verdict = verdict.clone();
-        if (1..pairs.len()).contains(&denied.len()) {
-            let (some, all, reason) = (denied.len(), pairs.len(), verdict.reason);
-            verdict.reason =
-                format!("denied for {some} of {all} pairs of containers\n{client} to {server}: {reason}");
-        }
-        let deciding: BTreeSet<IpAddr> = results.iter().flat_map(|(_, (_, ends))| ends).copied().collect();
-        Ok((verdict, deciding.into_iter().collect()))
+    /// Maps a local container's address on another bridge to its Weft address. Other addresses are returned unchanged.
+    pub(crate) fn own_address(&self, address: IpAddr) -> IpAddr {
+        self.aliases.get(&address).copied().unwrap_or(address)
     }
 
-    fn evaluate_pair(
-        &self,
-        (client, server): (IpAddr, IpAddr),
-        port: Option<(Protocol, u16)>,
-    ) -> (PolicyVerdict, Vec<IpAddr>) {
-        let verdict = |allowed, reason| PolicyVerdict { allowed, reason, lagging: Vec::new() };
-        let is_end = |one: &&Closed| one.addresses.contains(&client) || one.addresses.contains(&server);
-        if let Some(Closed { name, wait, .. }) = self.closed.iter().find(is_end) {
-            let reason = format!("denied, as is all traffic of {name}:\n{}", wait.reason());
-            return (verdict(false, reason), Vec::new());
+    /// Computes the verdict that the client's and the server's hosts give a packet with these addresses.
+    pub(crate) fn evaluate(&self, connection: Connection) -> Outcome {
+        self.outcome(connection, connection.evaluate(&self.policies))
+    }
+
+    /// Computes the verdict of the server's host alone, for a packet whose client has dialled another address.
+    pub(crate) fn evaluate_ingress(&self, connection: Connection) -> Outcome {
+        self.outcome(connection, connection.evaluate_direction(&self.policies, Direction::Ingress))
+    }
+
+    fn outcome(&self, connection: Connection, verdict: Result<(), Denial<'_>>) -> Outcome {
+        let Connection { client, server, .. } = connection;
+        let unfiltered = self.exempt(connection);
+        if unfiltered.denial.is_some() {
+            return unfiltered;
         }
-        match (Connection { client, server, port }).evaluate(&self.policies) {
-            Ok(()) => (verdict(true, "allowed".to_owned()), vec![client, server]),
-            Err(denial) => {
-                let isolated = if denial.direction == Direction::Egress { client } else { server };
-                let applies =
-                    |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
-                let reason =
-                    match self.gaps.iter().filter(applies).find(|gap| gap.addresses.contains(&isolated)) {
-                        Some(gap) => format!("only partly {denial}:\n{gap}"),
-                        None => denial.to_string(),
-                    };
-                (verdict(false, reason), vec![isolated])
-            }
-        }
+        let Err(denial) = verdict else {
+            return Outcome { deciding: vec![client, server], ..unfiltered };
+        };
+        let isolated = if denial.direction == Direction::Egress { client } else { server };
+        let applies = |gap: &&Gap| gap.kind != GapKind::HostResolver || denial.direction == Direction::Egress;
+        let reason = match self.gaps.iter().filter(applies).find(|gap| gap.addresses.contains(&isolated)) {
+            Some(gap) => format!("only partly {denial}:\n{gap}"),
+            None => denial.to_string(),
+        };
+        Outcome { connection, denial: Some(reason), deciding: vec![isolated] }
+    }
+
+    /// Computes the verdict for a packet to which no policy applies. It is denied only if one end has no permit.
+    pub(crate) fn exempt(&self, connection: Connection) -> Outcome {
+        let ends = [connection.client, connection.server];
+        let closed = self.closed.iter().find(|closed| ends.iter().any(|end| closed.addresses.contains(end)));
+        let denial = closed.map(|Closed { name, wait, .. }| {
+            format!("denied, as is all traffic of {name}:\n{}", wait.reason())
+        });
+        Outcome { connection, denial, deciding: Vec::new() }
     }
 
     /// Resolves an address, container id, container name or pod name to the addresses of each container, IPv4 first.
-    fn addresses_called(
+    pub(crate) fn addresses_called(
         &self,
         word: &str,
         workloads: &Workloads<'_>,
@@ -288,40 +276,6 @@ impl Listed {
     }
 }
 
-/// Returns the first address of a client for which the server has one of the same IP version, and that address.
-fn same_family(client: &BTreeSet<IpAddr>, server: &BTreeSet<IpAddr>) -> Option<(IpAddr, IpAddr)> {
-    client.iter().find_map(|from| Some((*from, *server.iter().find(|to| to.is_ipv4() == from.is_ipv4())?)))
-}
-
 fn best_name<'a>(names: impl IntoIterator<Item = &'a String>) -> Option<String> {
     weft_api::best_name_first(names).into_iter().next()
-}
-
-/// Parses `80`, `53/udp` or `icmp`.
-fn parse(text: &str) -> Result<Option<(Protocol, u16)>, ApiError> {
-    if text.eq_ignore_ascii_case("icmp") {
-        return Ok(None);
-    }
-    let (port, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = Protocol::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(protocol));
-    let port = port.parse().ok().filter(|port| *port != 0);
-    let both = protocol.zip(port).map(Some);
-    both.ok_or_else(|| {
-        ApiError::usage(format!("invalid port {text}; expected a value such as 80, 53/udp, 9/sctp or icmp"))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_port_may_name_its_protocol() {
-        assert_eq!(parse("80").unwrap(), Some((Protocol::Tcp, 80)));
-        assert_eq!(parse("53/UDP").unwrap(), Some((Protocol::Udp, 53)));
-        assert_eq!(parse("icmp").unwrap(), None);
-        for wrong in ["", "0", "http", "80/", "80/icmp", "65536", "-1"] {
-            assert!(parse(wrong).unwrap_err().message.contains("53/udp"), "{wrong}");
-        }
-    }
 }

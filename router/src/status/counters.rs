@@ -33,6 +33,8 @@ pub(crate) struct Observations {
     pub(crate) name_server: Option<Result<(), nix::errno::Errno>>,
     /// The problems that `weft-kube` has found.
     pub(crate) kube_problems: Vec<weft_api::Problem>,
+    /// The networks that may hold the cluster IPs of services; `None` until `weft-kube` has sent them.
+    pub(crate) service_ranges: Option<Vec<ipnet::IpNet>>,
     /// The Kubernetes annotations that `weft-kube` cannot parse.
     pub(crate) annotation_problems: Vec<weft_api::Problem>,
     /// The configuration in force, as text for `weft report`.

@@ -66,6 +66,7 @@ policies() {
   local default='namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: default}}'
   shop | apply && ready -n shop pod --all && soon reaches "yyyy yyyy yyyy yyyy" &&
     gives "nnnn nnnn nnnn nnnn" "{$web, policyTypes: [Ingress]}" &&
+    soon says allowed weft node1 policy test shop/front 192.0.2.1 80 && ! weft node1 policy test shop/front "$SERVICES.81" 80 &&
     gives "yyyy yyyy nnnn nnnn" "{$web, ingress: [{from: [{$front}]}]}" &&
     gives "nnnn nnnn nnnn ynyn" "{$web, ingress: [{from: [{$default}], ports: [{port: http}]}]}" &&
     gives "nnny nnny nnny nnny" "{$web, ingress: [{ports: [{port: 8000, endPort: 8100, protocol: UDP}]}]}" &&

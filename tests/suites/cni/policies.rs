@@ -84,6 +84,17 @@ fn a_pod_is_known_by_gossip_but_only_on_the_node_that_it_is_scheduled_on() -> Re
             Ok(hosts[0].weft(&["policy", "test", "shop/client", "shop/server", "80"])?.code == 0)
         })?;
 
+        let test =
+            |to: &str, port| anyhow::Ok(hosts[0].weft(&["policy", "test", "shop/client", to, port])?.code);
+        ensure!(
+            test("192.0.2.1", "80")? == 2,
+            "any address may be a service until the service CIDR is known"
+        );
+        let ranges = vec!["10.96.0.0/16".parse()?];
+        Client::new(hosts[0].socket()).call(&Request::SetServiceRanges { ranges })?;
+        let node = hosts[2].address().to_string();
+        ensure!([test("192.0.2.1", "80")?, test("10.96.0.10", "80")?, test(&node, "30080")?] == [0, 2, 2]);
+
         let ingress = json!([{"action": "Deny", "from": [{"namespaces": {}}]}]);
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress});
         enforce(&hosts, Kind::ClusterNetworkPolicy, spec)?;

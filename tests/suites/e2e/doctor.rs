@@ -84,7 +84,7 @@ fn what_a_policy_forbids_is_neither_ok_nor_an_error() -> Result<()> {
                       spec: {podSelector: {}, policyTypes: [Ingress, Egress]}\n";
         std::fs::write(&file, policy)?;
         hosts[0].expect(&["policy", "apply", &file.to_string_lossy()])?;
-        expect(&hosts[0], ["ok", "skipped", "skipped", "skipped", "ok"])
+        expect(&hosts[0], ["skipped", "skipped", "skipped", "skipped", "ok"])
     })
 }
 

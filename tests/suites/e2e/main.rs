@@ -54,6 +54,7 @@ mod policy_changes;
 mod policy_cluster;
 mod policy_docker;
 mod policy_gaps;
+mod policy_host;
 mod policy_limits;
 mod policy_matrix;
 mod policy_permits;

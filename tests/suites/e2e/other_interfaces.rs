@@ -20,11 +20,11 @@ use super::policy_gaps::{JAIL, hears, shell, udp};
 use super::policy_limits::launch;
 
 const LIMIT: Duration = Duration::from_secs(10);
-const BRIDGE: &str = "ip link add second up type bridge; ip address add 172.18.0.1/16 dev second; echo 1 > /proc/sys/net/ipv4/ip_forward";
+pub(super) const BRIDGE: &str = "ip link add second up type bridge; ip address add 172.18.0.1/16 dev second; echo 1 > /proc/sys/net/ipv4/ip_forward";
 
 /// Gives a container the interface `eth1` with the address 172.NETWORK.0.LAST. Network 18 is the bridge, others are
 /// routed.
-fn connect(host: &Host, container: &Container, network: u8, last: u8) -> Result<Ipv4Addr> {
+pub(super) fn connect(host: &Host, container: &Container, network: u8, last: u8) -> Result<Ipv4Addr> {
     let (end, inside) = (format!("end{network}-{last}"), container.netns());
     host.netns().ip(&format!("link add {end} up type veth peer name eth1 netns {}", inside.name()))?;
     host.netns().ip(&match network {
@@ -80,6 +80,49 @@ fn a_policy_holds_on_another_bridge_of_the_host() -> Result<()> {
         host.launch(&[])?;
         host.wait_ready()?;
         ensure!(holds()?, "after a restart");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_container_is_the_same_client_of_a_vip_on_its_second_interface() -> Result<()> {
+    const VIP: &str = "10.99.0.50";
+    scenario(|fabric| {
+        let mut host = fabric.host("host1")?;
+        let lan = fabric.host("lan")?;
+        let [web, front, other] = launch(fabric, &mut host)?;
+        host.expect(&["publish", &format!("{VIP}:90/udp"), "web:9000"])?;
+        host.expect(&["expose"])?;
+        shell(&host, BRIDGE)?;
+        let alias = connect(&host, &front, 18, 2)?;
+        connect(&host, &other, 18, 3)?;
+        let server = udp(&web, 9000)?;
+        let arrives = |client: &Container| {
+            while hears(&server) {}
+            udp(client, 0)?.send_to(b"?", (VIP, 90))?;
+            anyhow::Ok(hears(&server))
+        };
+        let test = |from, port| anyhow::Ok(host.weft(&["policy", "test", from, VIP, port])?.code);
+        for peer in [
+            format!("ipBlock: {{cidr: 0.0.0.0/0, except: [{}/32]}}", other.address()),
+            format!("ipBlock: {{cidr: {}/32}}", front.address()),
+            "podSelector: {matchLabels: {name: front}}".to_owned(),
+        ] {
+            let rule = format!("{{from: [{{{peer}}}], ports: [{{port: 9000, protocol: UDP}}]}}");
+            apply(fabric, &host, &JAIL.replace("Egress]", &format!("Egress], ingress: [{rule}]")))?;
+            deadline::until_true(&peer, LIMIT, || Ok(arrives(&front)? && !arrives(&other)?))?;
+            ensure!(
+                [test("front", "90/udp")?, test("other", "90/udp")?, test("front", "9000/udp")?] == [0, 1, 1]
+            );
+        }
+        let is_listed = || Ok(host.expect(&["policy", "drops"])?.contains("other"));
+        deadline::until_true("the drop names the container", LIMIT, is_listed)?;
+
+        shell(&host, "echo 0 | tee /proc/sys/net/ipv4/conf/*/rp_filter")?;
+        let [to, from] = [mac_of(host.netns(), "eth0")?, mac_of(lan.netns(), "eth0")?];
+        let forged = datagram(to, from, format!("{alias}:9").parse()?, format!("{VIP}:90").parse()?, b"?");
+        send_frame(lan.netns(), "eth0", &forged)?;
+        ensure!(!hears(&server), "the LAN passes for front");
         Ok(())
     })
 }

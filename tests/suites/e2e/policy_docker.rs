@@ -239,6 +239,16 @@ fn policies_hold_on_every_way_to_a_published_port() -> Result<()> {
         let only_friend =
             |way: &str, server: &str| !way.starts_with("jail") && (server != "web" || way == "friend");
         matrix.check("steady", only_friend)?;
+        for (client, to, code) in [
+            (stranger.address().to_string(), four, 1),
+            (friend.address().to_string(), four, 0),
+            ("2001:db8::2".to_owned(), six, 1),
+            ("open".to_owned(), four, 1),
+        ] {
+            let agrees =
+                || Ok(site.host.weft(&["policy", "test", &client, &to.to_string(), "8080"])?.code == code);
+            deadline::until_true(&format!("`policy test` follows {client} to web"), SOON, agrees)?;
+        }
         ensure!(site.docker("port web")?.contains(":8080") && site.docker("ps")?.contains(":8080->80/tcp"));
         ensure!(find(&site.host, Code::PolicyBypassed)?.is_none());
         site.host.kill()?;
@@ -253,6 +263,29 @@ fn policies_hold_on_every_way_to_a_published_port() -> Result<()> {
         matrix.check("proxy admitted", |way, server| {
             !way.starts_with("jail") && (server != "web" || by_proxy(way) || way == "other network")
         })
+    })
+}
+
+#[test]
+fn doctor_notices_that_docker_has_lost_its_nat() -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::new(fabric)?;
+        let lan = fabric.host("lan")?;
+        site.run("web", &format!("--network net {DNS} --restart always"))?;
+        let doctor_says = |host: &Host, words: &str| {
+            let says = || {
+                Ok(host
+                    .weft(&["doctor", "-o", "json", "--outside", &lan.address().to_string()])?
+                    .stdout
+                    .contains(words))
+            };
+            deadline::until_true(words, SOON, says).map(drop)
+        };
+        doctor_says(&site.host, "the Docker container web can ping")?;
+        super::policy_gaps::shell(&site.host, "iptables -t nat -F")?;
+        doctor_says(&site.host, "restart Docker")?;
+        site.docker.restart()?;
+        doctor_says(&site.host, "the Docker container web can ping")
     })
 }
 

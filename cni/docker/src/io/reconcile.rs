@@ -258,6 +258,11 @@ impl Reconciler {
             if !one.names.unusable.is_empty() {
                 findings.unusable_names.insert(one.id.clone(), one.names.unusable.clone());
             }
+            findings.namespaces.insert(one.id.clone(), one.container.namespaces().into());
+            let ports = one.container.published_ports();
+            if !ports.is_empty() {
+                findings.ports.insert(one.id.clone(), ports);
+            }
             let ignored = one.container.ignored_options(netns, &neighbours);
             if !ignored.is_empty() {
                 findings.ignored_options.insert(one.id.clone(), ignored);

@@ -111,6 +111,7 @@ impl RangeController {
             problems.extend(range::differs_from_record(&text, &recorded));
         }
         router.call(Request::SetProblems { problems }).await?;
+        router.call(Request::SetServiceRanges { ranges: networks.possible() }).await?;
         Ok(())
     }
 

@@ -113,7 +113,7 @@ pub(crate) enum PolicyCommand {
         /// Source: container name or ID, NAMESPACE/POD, or IP address
         #[arg(value_name = "FROM")]
         from: String,
-        /// Destination, in the same forms
+        /// Destination, in the same forms; VIPs and published ports are followed
         #[arg(value_name = "TO")]
         to: String,
         /// Port and protocol, such as 80, 53/udp or icmp

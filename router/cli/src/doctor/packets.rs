@@ -2,6 +2,8 @@
 //!
 //! The checks run concurrently, so they take about one timeout in total even if all of them fail.
 
+mod docker;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -35,8 +37,12 @@ const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft exp
 /// Runs all packet checks and returns their results, or the reason why they were skipped. `outside` is the external
 /// address to ping; it defaults to the host's default gateway.
 pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Vec<Finding> {
-    try_all(client, status, outside)
-        .unwrap_or_else(|reason| vec![Finding::skipped("packets", format!("no test packets sent: {reason}"))])
+    let outside = outside.or_else(host::gateway);
+    let mut lines = try_all(client, status, outside).unwrap_or_else(|reason| {
+        vec![Finding::skipped("packets", format!("no test packets sent: {reason}"))]
+    });
+    lines.extend(outside.and_then(|target| docker::outside(client, status, target)));
+    lines
 }
 
 fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Result<Vec<Finding>, String> {
@@ -52,7 +58,6 @@ fn try_all(client: &Client, status: &Status, outside: Option<Ipv4Addr>) -> Resul
         }
         IpamState::Ready => {}
     }
-    let outside = outside.or_else(host::gateway);
     // Open two ICMP sockets before entering the temporary container, so that they send from the host's namespace.
     let of_host = || Pinger::new().map_err(|error| format!("root is required ({error})"));
     let (inward, outward) = (of_host()?, of_host()?);
@@ -97,6 +102,9 @@ impl Checks<'_> {
         let Some(host) = self.status.exposed.iter().find_map(|net| ipv4(net.addr())) else {
             return Ok(Finding::skipped(HOST, NOT_EXPOSED));
         };
+        if self.is_denied(self.name, host.into(), "icmp") {
+            return Ok(denied(HOST));
+        }
         if Pinger::new()?.first_to_reply(&[host])?.is_some() {
             return Ok(Finding::passed(HOST, format!("a container can ping {host}")));
         }
@@ -237,12 +245,15 @@ impl Checks<'_> {
         })
     }
 
-    /// Whether a network policy known to this host denies the connection.
     fn is_denied(&self, from: &str, to: IpAddr, port: &str) -> bool {
-        let request =
-            Request::PolicyTest { from: from.to_owned(), to: to.to_string(), port: port.to_owned() };
-        matches!(self.client.call(&request), Ok(Response::PolicyVerdict(verdict)) if !verdict.allowed)
+        is_denied(self.client, from, to, port)
     }
+}
+
+/// Whether a network policy known to this host denies the connection.
+fn is_denied(client: &Client, from: &str, to: IpAddr, port: &str) -> bool {
+    let request = Request::PolicyTest { from: from.to_owned(), to: to.to_string(), port: port.to_owned() };
+    matches!(client.call(&request), Ok(Response::PolicyVerdict(verdict)) if !verdict.allowed)
 }
 
 fn denied(check: &str) -> Finding {

@@ -93,7 +93,9 @@ impl Pinger {
     pub(crate) fn new() -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC;
         let socket = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp)?;
-        Ok(Self { socket, id: 0x7766, sequence: 0 })
+        // With the ID of an earlier run, conntrack would apply the NAT of that time.
+        let [.., high, low] = std::process::id().to_be_bytes();
+        Ok(Self { socket, id: u16::from_be_bytes([high, low]), sequence: 0 })
     }
 
     /// Sends one echo request. Returns the RTT, or `None` on timeout.

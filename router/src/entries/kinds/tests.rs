@@ -19,16 +19,19 @@ use super::*;
 use crate::containers::attachments::Pod;
 use crate::containers::entries::Naming;
 use crate::peers::datapath::{Fastpath, Plaintext};
+use crate::policy::host_ports::Publisher;
 use crate::vip::election::CandidateState;
 
 const ROUTER: &str = include_str!("../../../../tests/golden/0.1/entries/router.txt");
 const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/registration.txt");
+const HOST_PORTS: &str = include_str!("../../../../tests/golden/0.1/entries/host-ports.txt");
 const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
 const ROUTES: &str = include_str!("../../../../tests/golden/0.1/entries/routes.txt");
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 /// Every golden file with entries.
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     ROUTER,
+    HOST_PORTS,
     REGISTRATION,
     MTU,
     ROUTES,
@@ -240,6 +243,19 @@ fn every_kind_has_a_golden_entry() {
     let pinned: BTreeSet<u16> = files.iter().flat_map(Golden::entries).map(|entry| entry.kind).collect();
     let is_known = |kind: &u16| reencode(RawEntry { kind: *kind, id: &[], value: &[] }).is_some();
     assert_eq!(pinned, (0..=u16::MAX).filter(is_known).collect());
+}
+
+#[test]
+fn host_ports_keep_their_meaning() {
+    let mut golden = Golden::parse(HOST_PORTS);
+    let publishers = vec![Publisher {
+        addresses: [parse("10.32.0.2")].into(),
+        ports: vec![parse("81:80/tcp")],
+        proxy: Some(parse("172.18.0.1")),
+    }];
+    let addresses = [parse("192.0.2.1/24")].into();
+    golden.entry("host-ports", &(), &HostPorts { addresses, publishers, is_truncated: true });
+    golden.finish();
 }
 
 #[test]

@@ -79,12 +79,8 @@ impl Bench {
 
     /// Returns the reason why this connection is allowed or denied.
     pub(super) fn evaluate(&self, from: &str, to: &str, port: &str) -> Result<String, ApiError> {
-        self.node
-            .local
-            .policies
-            .resolved()
-            .evaluate((from, to, port), &self.node.local.workloads(), self.node.local.policies.pods())
-            .map(|(found, _)| found.reason)
+        let (verdict, _) = crate::status::verdict::evaluate(&self.node.overview(self.now), from, to, port)?;
+        Ok(verdict.reason)
     }
 }
 

@@ -56,7 +56,7 @@ fn an_unknown_field_anywhere_in_a_request_is_refused_unless_it_is_only_displayed
             ensure!(matches!(policies, SentPolicies::Readable(_)), "{golden}");
         }
         for (pointer, _) in nodes(&golden).into_iter().filter(|(_, value)| value.is_object()) {
-            let is_map = pointer == "/labels" || pointer == "/fixed";
+            let is_map = ["/labels", "/fixed", "/ports", "/namespaces"].contains(&pointer.as_str());
             if is_map {
                 continue;
             }

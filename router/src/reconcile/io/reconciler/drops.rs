@@ -9,10 +9,10 @@ use weft_fastpath::drops::Dropped;
 use crate::io::clock;
 use crate::reconcile::KernelReport;
 
-/// The maximum number of denied connections reported per poll. Further denials appear only in the packet counters.
+/// The maximum number of denied connections reported per poll. Further ones wait for the next poll.
 const DENIED_LIMIT: usize = 100;
 
-/// The kernel's denied connections at the last poll.
+/// The kernel's denied connections that have been reported.
 pub(super) struct Drops {
     denied: BTreeSet<(u8, SocketAddr, SocketAddr)>,
 }
@@ -39,8 +39,10 @@ impl Drops {
 
     /// Returns the newly denied connections.
     fn read_denied(&mut self, firewall: &Firewall) -> Option<KernelReport> {
-        let before = std::mem::replace(&mut self.denied, firewall.denied().ok()?);
-        let connections: Vec<_> = self.denied.difference(&before).take(DENIED_LIMIT).copied().collect();
+        let current = firewall.denied().ok()?;
+        let connections: Vec<_> = current.difference(&self.denied).take(DENIED_LIMIT).copied().collect();
+        self.denied.retain(|connection| current.contains(connection));
+        self.denied.extend(&connections);
         (!connections.is_empty()).then(|| KernelReport::Denied { time: clock::timestamp(), connections })
     }
 }

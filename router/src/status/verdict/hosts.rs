@@ -1,0 +1,110 @@
+//! Finds the host or the container that has an address.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+use weft_fastpath::MacAddr;
+use weft_gossip::{PeerName, Record};
+
+use crate::policy::host_ports::HostPorts;
+use crate::status::Overview;
+
+/// A host of the cluster.
+pub(super) struct Host<'a> {
+    pub(super) record: &'a Record,
+    /// Its addresses on the Weft bridge.
+    pub(super) bridge: BTreeSet<IpAddr>,
+    pub(super) ports: HostPorts,
+}
+
+impl<'a> Host<'a> {
+    fn read(record: &'a Record, overview: &Overview<'_>) -> Self {
+        let mut ports = if record.name == overview.settings.me {
+            overview.policies.host_ports().clone()
+        } else {
+            // Without policies no router has the entry, and no verdict needs it.
+            let is_truncated = !overview.policies.resolved().policies().policies.is_empty();
+            record.entries.get(&()).readable().unwrap_or(HostPorts { is_truncated, ..HostPorts::default() })
+        };
+        if ports.addresses.is_empty() {
+            ports.addresses.extend(record.addresses().iter().map(|address| IpNet::from(address.ip())));
+        }
+        let bridge = overview.network.endpoint(record.name, MacAddr::from_peer(record.name.as_u64()));
+        Self { record, bridge: bridge.map(|bridge| bridge.addresses).unwrap_or_default(), ports }
+    }
+
+    pub(super) fn name(&self) -> PeerName {
+        self.record.name
+    }
+
+    fn has(&self, address: IpAddr) -> bool {
+        address.is_loopback()
+            || self.bridge.contains(&address)
+            || self.ports.addresses.iter().any(|own| own.addr() == address)
+    }
+}
+
+/// Where an address is.
+#[derive(Clone, Copy)]
+pub(super) enum Place<'a> {
+    /// In a container on this host.
+    Container(&'a Host<'a>),
+    /// On this host itself.
+    Host(&'a Host<'a>),
+    External,
+}
+
+impl<'a> Place<'a> {
+    pub(super) fn host(self) -> Option<&'a Host<'a>> {
+        match self {
+            Self::Container(host) | Self::Host(host) => Some(host),
+            Self::External => None,
+        }
+    }
+
+    pub(super) fn is_on(self, name: PeerName) -> bool {
+        self.host().is_some_and(|host| host.name() == name)
+    }
+}
+
+/// All hosts, this one first.
+pub(super) struct Hosts<'a> {
+    overview: &'a Overview<'a>,
+    all: Vec<Host<'a>>,
+}
+
+impl<'a> Hosts<'a> {
+    pub(super) fn new(overview: &'a Overview<'a>) -> Self {
+        let mesh = &overview.network.mesh;
+        let records = [mesh.own_record()].into_iter().chain(mesh.records());
+        Self { overview, all: records.map(|record| Host::read(record, overview)).collect() }
+    }
+
+    pub(super) fn get(&self, name: PeerName) -> Option<&Host<'a>> {
+        self.all.iter().find(|host| host.name() == name)
+    }
+
+    /// Finds an address. Several hosts can have it, as with Docker's 172.18.0.1. The nearest to `other` is then meant.
+    pub(super) fn locate(&self, address: IpAddr, other: Place<'_>) -> Place<'_> {
+        if let Some(host) = self.lessor(address).and_then(|name| self.get(name)) {
+            return if host.has(address) { Place::Host(host) } else { Place::Container(host) };
+        }
+        let distance = |host: &&Host<'_>| {
+            other.host().map(|other| (other.record.site != host.record.site, other.name() != host.name()))
+        };
+        let hosts = self.all.iter().filter(|host| host.has(address));
+        hosts.min_by_key(distance).map_or(Place::External, Place::Host)
+    }
+
+    /// Returns the router that has leased an address of the overlay.
+    fn lessor(&self, address: IpAddr) -> Option<PeerName> {
+        let leased = match address {
+            IpAddr::V4(four) => four,
+            IpAddr::V6(six) => Ipv4Addr::from(*six.octets().last_chunk::<4>()?),
+        };
+        let derived = self.overview.settings.with_ipv6(&[leased.into()]);
+        let is_derived = derived.iter().any(|net| net.addr() == address);
+        self.overview.network.arbiter().winner(leased).filter(|_| is_derived)
+    }
+}

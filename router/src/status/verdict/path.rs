@@ -1,0 +1,333 @@
+//! Follows a connection through NAT, to the packets that the policy rules see.
+//!
+//! ```text
+//!  client ──► its own host ─────────────────► the host of a VIP or published port ──► container
+//!             DNAT, egress rules, SNAT        DNAT or docker-proxy, ingress rules
+//! ```
+//!
+//! Where Weft does not know an address, every possible one is evaluated. If their verdicts differ, there is no answer.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use weft_api::{ApiError, DNS_ADDRESS};
+use weft_fastpath::nat::{self, HostPort};
+use weft_gossip::PeerName;
+use weft_policy::{Connection, Direction, Protocol};
+
+use super::hosts::{Host, Hosts, Place};
+use super::{PAIR_LIMIT, check_count, destination};
+use crate::policy::Outcome;
+use crate::status::Overview;
+
+const DNS_PORT: u16 = 53;
+/// The default of the API server's `--service-node-port-range`.
+const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
+
+/// Follows connections through the cluster.
+pub(super) struct Tracer<'a> {
+    overview: &'a Overview<'a>,
+    hosts: Hosts<'a>,
+}
+
+impl<'a> Tracer<'a> {
+    pub(super) fn new(overview: &'a Overview<'a>) -> Self {
+        Self { overview, hosts: Hosts::new(overview) }
+    }
+
+    /// Returns an outcome for each server that the connection may lead to. Fails if one cannot be known.
+    pub(super) fn follow(&self, dialled: Connection) -> Result<Vec<Outcome>, ApiError> {
+        let resolved = self.overview.policies.resolved();
+        let dialled = Connection { client: resolved.own_address(dialled.client), ..dialled };
+        let from = self.hosts.locate(dialled.client, self.hosts.locate(dialled.server, Place::External));
+        let to = self.hosts.locate(dialled.server, from);
+        self.check_is_known(dialled, to)?;
+        if let Some(port) = host_port(dialled).filter(|_| self.overview.vips.is_vip(dialled.server)) {
+            return self.through_vip(dialled, port, from);
+        }
+        let outcome = match (from, to) {
+            (Place::Container(_), _) if dialled.server.is_loopback() || self.is_dns_query(dialled) => {
+                resolved.exempt(dialled)
+            }
+            (_, Place::Host(host)) => self.reach_host(dialled, from, host)?,
+            (Place::Host(host), Place::Container(other)) => self.leave_host(dialled, host, other),
+            (_, Place::Container(_)) => self.evaluate(dialled),
+            (_, Place::External) => self.leave_overlay(dialled, from),
+        };
+        Ok(vec![outcome])
+    }
+
+    /// Whether kube-proxy may translate the destination of a connection, although it is outside the service CIDR.
+    pub(super) fn may_be_external_service(&self, connection: Connection) -> bool {
+        self.overview.policies.has_kubernetes()
+            && connection.port.is_some()
+            && matches!(self.hosts.locate(connection.server, Place::External), Place::External)
+            && self.overview.policies.pods().name_of(connection.server).is_none()
+    }
+
+    /// Refuses link-local addresses, which no record lists, and the destinations that kube-proxy translates.
+    fn check_is_known(&self, dialled: Connection, to: Place<'_>) -> Result<(), ApiError> {
+        let is_link_local = |address| matches!(address, IpAddr::V6(six) if six.is_unicast_link_local());
+        if is_link_local(dialled.client) || is_link_local(dialled.server) {
+            return Err(cannot_tell("policies know no link-local address; test the container's name"));
+        }
+        let Overview { policies, vips, observed, .. } = self.overview;
+        let Some((_, port)) = dialled.port.filter(|_| policies.has_kubernetes()) else { return Ok(()) };
+        let contains = |ranges: &Vec<IpNet>| ranges.iter().any(|range| range.contains(&dialled.server));
+        let may_be_service = match to {
+            Place::Container(_) => false,
+            Place::Host(_) => NODE_PORTS.contains(&port),
+            Place::External if policies.pods().name_of(dialled.server).is_some() => false,
+            Place::External => {
+                observed.service_ranges.as_ref().is_none_or(contains)
+                    || vips.kubernetes().services.iter().any(|service| service.address == dialled.server)
+            }
+        };
+        if may_be_service {
+            return Err(cannot_tell(&format!(
+                "{} may be a Kubernetes service, and policies apply to its pods; test NAMESPACE/POD and the target port",
+                destination(dialled)
+            )));
+        }
+        Ok(())
+    }
+
+    fn is_dns_query(&self, dialled: Connection) -> bool {
+        self.overview.settings.kernel.dns
+            && dialled.server == DNS_ADDRESS
+            && matches!(dialled.port, Some((Protocol::Tcp | Protocol::Udp, DNS_PORT)))
+    }
+
+    fn evaluate(&self, connection: Connection) -> Outcome {
+        self.overview.policies.resolved().evaluate(connection)
+    }
+
+    fn exempt(&self, connection: Connection) -> Outcome {
+        self.overview.policies.resolved().exempt(connection)
+    }
+
+    /// Follows a connection from `host` itself to a container on the host `other`.
+    fn leave_host(&self, dialled: Connection, host: &Host<'_>, other: &Host<'_>) -> Outcome {
+        if host.name() != other.name() {
+            let client = same_version(&host.bridge, dialled.server).unwrap_or(dialled.client);
+            return self.evaluate(Connection { client, ..dialled });
+        }
+        let is_proxy = host.ports.publishers.iter().any(|publisher| publisher.proxy == Some(dialled.client));
+        if is_proxy { self.evaluate(dialled) } else { self.exempt(dialled) }
+    }
+
+    /// Follows a connection to an address outside the overlay. That may be a container's on another bridge of this host.
+    fn leave_overlay(&self, dialled: Connection, from: Place<'_>) -> Outcome {
+        let server = self.overview.policies.resolved().own_address(dialled.server);
+        let is_remote = from.host().is_some_and(|host| host.name() != self.overview.settings.me);
+        if server == dialled.server || is_remote {
+            return self.without_nat(dialled, from);
+        }
+        let client = match from {
+            Place::Host(host) => host.ports.on_link_with(dialled.server).unwrap_or(dialled.client),
+            Place::Container(_) | Place::External => dialled.client,
+        };
+        self.evaluate(Connection { client, server, ..dialled })
+    }
+
+    /// Evaluates a connection that ends at a host or at an external machine.
+    fn without_nat(&self, dialled: Connection, from: Place<'_>) -> Outcome {
+        let mut mesh = self.overview.settings.kernel.reserved.mesh.iter();
+        let is_mesh_port = host_port(dialled)
+            .is_some_and(|port| mesh.any(|mesh| mesh.port == port.port && mesh.protocol == port.protocol));
+        if is_mesh_port && matches!(from, Place::Container(_)) {
+            return dropped(dialled, "no container may reach a mesh port");
+        }
+        self.evaluate(dialled)
+    }
+
+    /// Follows a connection to an address of `host`, and on to the container that publishes the port.
+    fn reach_host(&self, dialled: Connection, from: Place<'_>, host: &Host<'_>) -> Result<Outcome, ApiError> {
+        let Some((publisher, port)) = host_port(dialled).and_then(|port| host.ports.publisher(&port)) else {
+            if host.ports.is_truncated && dialled.port.is_some() {
+                let host = &host.record.nickname;
+                return Err(cannot_tell(&format!("only {host} knows all its published ports; ask there")));
+            }
+            return Ok(self.without_nat(dialled, from));
+        };
+        let Some(address) = same_version(&publisher.addresses, publisher.proxy.unwrap_or(dialled.server))
+        else {
+            return Ok(self.evaluate(dialled));
+        };
+        let translated = translate(dialled, SocketAddr::new(address, port));
+        let proxied = publisher.proxy.map(|client| {
+            let to_proxy = self.evaluate(dialled);
+            if to_proxy.denial.is_some() {
+                to_proxy
+            } else {
+                self.evaluate(Connection { client, ..translated })
+            }
+        });
+        match (from, proxied) {
+            (_, Some(proxied)) if dialled.server.is_ipv6() || dialled.server.is_loopback() => Ok(proxied),
+            _ if !from.is_on(host.name()) => self.enter_host(dialled, translated, from, host),
+            (Place::Host(_), None) => Ok(self.exempt(translated)),
+            // A host connects to an address of its own from that address.
+            (Place::Host(_), Some(_)) => {
+                Ok(self.evaluate(Connection { client: dialled.server, ..translated }))
+            }
+            (_, Some(proxied)) if self.is_docker(dialled.client) => {
+                unanimous([proxied, self.evaluate(translated)], "whether Docker uses its proxy")
+            }
+            _ => Ok(self.evaluate(translated)),
+        }
+    }
+
+    fn is_docker(&self, address: IpAddr) -> bool {
+        let id = self.overview.names.at(address).and_then(|container| container.id.as_ref());
+        id.is_some_and(|id| id.starts_with("docker-"))
+    }
+
+    /// Follows a connection to each backend of a VIP.
+    fn through_vip(
+        &self,
+        dialled: Connection,
+        port: HostPort,
+        from: Place<'_>,
+    ) -> Result<Vec<Outcome>, ApiError> {
+        let Overview { vips, network, names, .. } = self.overview;
+        let owner = vips.owner(dialled.server, network);
+        // Every host that could own the VIP translates the connections of its own clients.
+        let own = from.host().filter(|host| vips.is_candidate(dialled.server, host.name()));
+        let Some(host) = own.or_else(|| self.hosts.get(owner?)) else {
+            return Ok(vec![dropped(dialled, "the VIP has no owner")]);
+        };
+        let address = SocketAddr::new(dialled.server, port.port);
+        let Some(backends) = vips.backends_on(host.name(), (address, port.protocol), names) else {
+            return Ok(vec![dropped(dialled, "nothing is published at this port of the VIP")]);
+        };
+        if backends.is_empty() {
+            return Ok(vec![dropped(
+                dialled,
+                &format!("{} has no backend for this port", host.record.nickname),
+            )]);
+        }
+        check_count(backends.len())?;
+        let follow = |(peer, backend): (PeerName, SocketAddr)| {
+            let translated = translate(dialled, backend);
+            let mut outcome = match from {
+                _ if own.is_none() => self.enter_host(dialled, translated, from, host)?,
+                Place::Host(_) if peer == host.name() => self.exempt(translated),
+                Place::Host(_) if owner == Some(host.name()) => {
+                    self.evaluate(Connection { client: dialled.server, ..translated })
+                }
+                Place::Host(_) => {
+                    let client = host.ports.on_link_with(dialled.server).unwrap_or(dialled.client);
+                    self.evaluate(Connection { client, ..translated })
+                }
+                Place::Container(_) | Place::External => self.evaluate(translated),
+            };
+            outcome.deciding.extend(&host.bridge);
+            Ok(outcome)
+        };
+        backends.into_iter().map(follow).collect()
+    }
+
+    /// Follows a connection that reaches `host` from elsewhere, and is `translated` only there.
+    fn enter_host(
+        &self,
+        dialled: Connection,
+        translated: Connection,
+        from: Place<'_>,
+        host: &Host<'_>,
+    ) -> Result<Outcome, ApiError> {
+        let leaving = self.evaluate(dialled);
+        if leaving.denial.is_some() {
+            return Ok(leaving);
+        }
+        let sources = match self.source(dialled, from, host) {
+            Some(source) => vec![source],
+            None => self.distinct_sources(translated),
+        };
+        let doubt = "the source address that NAT gives the client";
+        if sources.len() > PAIR_LIMIT {
+            return unanimous([], doubt);
+        }
+        let resolved = self.overview.policies.resolved();
+        let arriving = |client| resolved.evaluate_ingress(Connection { client, ..translated });
+        let mut outcome = unanimous(sources.into_iter().map(arriving), doubt)?;
+        if outcome.denial.is_none() {
+            outcome.deciding.push(dialled.client);
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the source address with which a connection arrives at `target`; `None` if a router may change it.
+    fn source(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<IpAddr> {
+        let Overview { vips, network, .. } = self.overview;
+        let on_link = |host: &Host<'_>| {
+            host.ports.on_link_with(dialled.server).filter(|_| host.record.site == target.record.site)
+        };
+        let is_overlay = target.bridge.contains(&dialled.server);
+        match from {
+            Place::External => Some(dialled.client),
+            Place::Container(_) if is_overlay => Some(dialled.client),
+            Place::Host(host) if is_overlay => same_version(&host.bridge, dialled.server),
+            Place::Host(host) => on_link(host),
+            Place::Container(host) => {
+                let Some(vip) = vips.egress_vip(dialled.client, host.record) else { return on_link(host) };
+                let owner = self.hosts.get(vips.owner(vip, network)?)?;
+                if owner.name() == target.name() { Some(dialled.client) } else { on_link(owner).map(|_| vip) }
+            }
+        }
+    }
+
+    /// Returns the client's address, and one from each range that the server's ingress rules can tell apart.
+    fn distinct_sources(&self, Connection { client, server, .. }: Connection) -> Vec<IpAddr> {
+        let policies = self.overview.policies.resolved().policies();
+        let about = policies.about(&policies.at(server), Direction::Ingress);
+        let rules = about.iter().flat_map(|(_, policy)| policy.rules(Direction::Ingress).unwrap_or_default());
+        let blocks = rules.flat_map(|rule| &rule.peers).flat_map(|peers| &peers.blocks);
+        let nets = blocks.flat_map(|block| block.except.iter().chain([&block.net]));
+        let mut starts: BTreeSet<IpAddr> = nets.flat_map(|net| [net.network(), successor(net)]).collect();
+        starts.extend([IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)]);
+        [client].into_iter().chain(starts).filter(|start| start.is_ipv4() == server.is_ipv4()).collect()
+    }
+}
+
+/// Returns the first of the possible outcomes, if all have its verdict. `doubt` is what decides between them.
+fn unanimous(outcomes: impl IntoIterator<Item = Outcome>, doubt: &str) -> Result<Outcome, ApiError> {
+    let mut outcomes = outcomes.into_iter();
+    let first = outcomes.next();
+    let agreed = first.filter(|first| outcomes.all(|other| other.denial.is_some() == first.denial.is_some()));
+    agreed.ok_or_else(|| cannot_tell(&format!("it depends on {doubt}; connect, and see `weft policy drops`")))
+}
+
+fn cannot_tell(why: &str) -> ApiError {
+    ApiError::usage(format!("cannot tell: {why}"))
+}
+
+/// Returns the outcome of a connection that is dropped whatever the policies say.
+fn dropped(connection: Connection, why: &str) -> Outcome {
+    Outcome { connection, denial: Some(format!("denied: {why}")), deciding: Vec::new() }
+}
+
+/// Returns the connection after DNAT.
+fn translate(dialled: Connection, to: SocketAddr) -> Connection {
+    Connection { server: to.ip(), port: dialled.port.map(|(protocol, _)| (protocol, to.port())), ..dialled }
+}
+
+fn host_port(connection: Connection) -> Option<HostPort> {
+    let (protocol, port) = connection.port?;
+    let protocol = nat::Protocol::ALL.into_iter().find(|known| *known as u8 == protocol.number())?;
+    Some(HostPort { protocol, address: Some(connection.server), port })
+}
+
+fn same_version(addresses: &BTreeSet<IpAddr>, like: IpAddr) -> Option<IpAddr> {
+    addresses.iter().copied().find(|address| address.is_ipv4() == like.is_ipv4())
+}
+
+/// Returns the first address after a network.
+fn successor(net: &IpNet) -> IpAddr {
+    match net.broadcast() {
+        IpAddr::V4(last) => Ipv4Addr::from_bits(last.to_bits().wrapping_add(1)).into(),
+        IpAddr::V6(last) => Ipv6Addr::from_bits(last.to_bits().wrapping_add(1)).into(),
+    }
+}

@@ -1,0 +1,54 @@
+//! What any host does with the connections of a VIP, according to the records.
+
+use std::net::{IpAddr, SocketAddr};
+
+use weft_fastpath::nat::Protocol;
+use weft_gossip::{PeerName, Record};
+
+use super::VipController;
+use super::election::Candidate;
+use super::entries::EgressUsers;
+use crate::containers::index::NameIndex;
+use crate::peers::network::Network;
+
+impl VipController {
+    pub(crate) fn is_vip(&self, address: IpAddr) -> bool {
+        self.config.has(address)
+    }
+
+    pub(crate) fn owner(&self, vip: IpAddr, network: &Network) -> Option<PeerName> {
+        self.advertisements.owner(vip, network)
+    }
+
+    /// Whether a host could own a VIP, and so has its DNAT rules.
+    pub(crate) fn is_candidate(&self, vip: IpAddr, host: PeerName) -> bool {
+        self.advertisements.candidate(vip, host).is_some_and(Candidate::is_eligible)
+    }
+
+    /// Returns the backends in the DNAT rules of `host`, each with its own host; `None` if the port is not published.
+    pub(crate) fn backends_on(
+        &self,
+        host: PeerName,
+        (vip, protocol): (SocketAddr, Protocol),
+        names: &NameIndex,
+    ) -> Option<Vec<(PeerName, SocketAddr)>> {
+        let to = self.config.ingress.get(&(vip, protocol))?;
+        let mut serving = Vec::from_iter(names.called(&to.name));
+        serving.retain(|(peer, container)| container.is_backend() && (!to.is_local || *peer == host));
+        if serving.iter().any(|(_, container)| !container.named.unreachable) {
+            serving.retain(|(_, container)| !container.named.unreachable);
+        }
+        let backends = serving.into_iter().filter_map(|(peer, container)| {
+            let address = container.named.addresses.iter().find(|own| own.is_ipv4() == vip.is_ipv4())?;
+            Some((peer, SocketAddr::new(*address, to.port)))
+        });
+        Some(backends.collect())
+    }
+
+    /// Returns the egress VIP of a container on the host with this record.
+    pub(crate) fn egress_vip(&self, container: IpAddr, host: &Record) -> Option<IpAddr> {
+        self.config.egress_addresses().find(|vip| {
+            host.entries.get(vip).readable().is_some_and(|EgressUsers(users)| users.contains(&container))
+        })
+    }
+}
