@@ -54,7 +54,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::Ipv4Net;
 use weft_nftables::builder::{inside, outside};
 use weft_nftables::ether_type::{ARP, IPV4};
-use weft_nftables::field::{ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat};
+use weft_nftables::field::{
+    ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat,
+};
 use weft_nftables::{Base, Chain, Element, Expression, Family, Key, Rule, Set, Table, TableChange, TableId};
 
 use crate::MacAddr;
@@ -66,7 +68,6 @@ use crate::vxlan::probe_addresses;
 /// `NF_NETDEV_INGRESS` and `NF_NETDEV_EGRESS`.
 const INGRESS: u32 = 0;
 const EGRESS: u32 = 1;
-
 
 const NEXT: &str = "next";
 const NEIGHBOURS: &str = "neighbours";

@@ -40,9 +40,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, inside, is, is_dnat, is_ethernet, octets, outside, rule, within};
+use weft_nftables::builder::{
+    Hook, IpVersion, accept, goto, inside, is, is_dnat, is_ethernet, octets, outside, rule, within,
+};
 use weft_nftables::field::ETHER_SADDR;
-use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state};
+use weft_nftables::{
+    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
+};
 use weft_problem::DropReason;
 
 use crate::MacAddr;

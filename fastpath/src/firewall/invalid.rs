@@ -67,8 +67,7 @@ pub(crate) fn plan(
 
 fn rules(host: &HostRules, routed: &[IpNet], bridge: &BridgeName) -> Vec<Rule> {
     let masked = |bits: u32| Expression::Masked(bits.to_ne_bytes().into());
-    let reset =
-        || [is_protocol(TCP), TCP_FLAGS.is(RST)].concat();
+    let reset = || [is_protocol(TCP), TCP_FLAGS.is(RST)].concat();
     let egress =
         || vec![Expression::Meta(Meta::Mark), masked(BRIDGE_BITS), is(&marks_of(bridge).to_ne_bytes())];
     let inbound = || [is_not_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat();

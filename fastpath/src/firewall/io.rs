@@ -9,7 +9,9 @@ mod saved;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::{Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList, TableState};
+use weft_nftables::{
+    Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList, TableState,
+};
 use weft_problem::Problem;
 
 use super::conntrack_limits::ConntrackLimits;
@@ -153,7 +155,8 @@ impl Firewall {
         let can_own = release.is_some_and(Release::has_table_owners);
         let protects = enforcement.is_protected() && release.is_some_and(Release::has_persistent_tables);
         for (component, connection) in &mut self.connections {
-            let filters = matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules);
+            let filters =
+                matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules);
             let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
                 Ownership::Transient
             } else if protects && filters {

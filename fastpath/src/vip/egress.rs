@@ -30,7 +30,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress, within};
+use weft_nftables::builder::{
+    Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress,
+    within,
+};
 use weft_nftables::field::{ETHER_SADDR, IIFNAME, OIFNAME};
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
@@ -123,14 +126,7 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
 /// Returns the rules that drop the ICMP redirects of this host to containers.
 pub(crate) fn suppress_redirects() -> Vec<Rule> {
     let rules = REDIRECTS.map(|(protocol, kind)| {
-        suppress(
-            "ICMP redirect",
-            [
-                is_message(protocol, kind),
-                is_ours(Meta::GroupOut),
-            ]
-            .concat(),
-        )
+        suppress("ICMP redirect", [is_message(protocol, kind), is_ours(Meta::GroupOut)].concat())
     });
     rules.into()
 }
@@ -175,7 +171,8 @@ fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
 
 /// Matches a packet that another host has routed here, and that would leave by a NIC.
 fn from_another_host() -> Vec<Expression> {
-    let from_a_bridge = [is_ethernet(), ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1])].concat();
+    let from_a_bridge =
+        [is_ethernet(), ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1])].concat();
     let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
     [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins].concat()
 }

@@ -32,7 +32,9 @@ use std::net::{IpAddr, SocketAddr};
 use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_protocol, octets, rule, within};
 use weft_nftables::field::{META_L4PROTO, TH_DPORT};
 use weft_nftables::protocol::{ICMP, ICMPV6};
-use weft_nftables::{Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
+use weft_nftables::{
+    Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId,
+};
 use weft_problem::DropReason;
 
 use super::{Backend, DesiredVips};

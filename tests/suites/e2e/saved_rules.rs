@@ -14,7 +14,8 @@ use weft_tests::{Fabric, Host, deadline, scenario};
 use super::policy_gaps::shell;
 
 const SOON: Duration = Duration::from_secs(30);
-const MORE_RULES: &str = "    - from: [{ipBlock: {cidr: 192.0.2.0/24, except: [192.0.2.8/30]}}, {ipBlock: {cidr: '::/0'}}]
+const MORE_RULES: &str =
+    "    - from: [{ipBlock: {cidr: 192.0.2.0/24, except: [192.0.2.8/30]}}, {ipBlock: {cidr: '::/0'}}]
       ports: [{port: 80}, {port: 443}, {port: 5000, endPort: 5009, protocol: UDP}, {protocol: SCTP}]
   egress:
     - ports: [{port: 53, protocol: UDP}]
@@ -64,7 +65,10 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         host.expect(&["publish", "10.99.1.50:80", "far:80"])?;
         host.expect(&["egress", "web", "10.99.1.51"])?;
         apply(fabric, host, &format!("{WEB}{MORE_RULES}"))?;
-        let saved = wait_rules(host, &["weftviasleeve", "weftegress", "weftsubnets", "confirmed,dnat", "flags owner"])?;
+        let saved = wait_rules(
+            host,
+            &["weftviasleeve", "weftegress", "weftsubnets", "confirmed,dnat", "flags owner"],
+        )?;
         check_saved_ruleset(host.netns())?;
 
         std::fs::write(&file, &saved)?;

@@ -79,8 +79,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within};
-use weft_nftables::field::{IP6_NEXTHDR, IP_DADDR, IP_SADDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
+use weft_nftables::builder::{
+    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
+};
+use weft_nftables::field::{IP_DADDR, IP_SADDR, IP6_NEXTHDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{Chain, Element, Expression, Key, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
@@ -92,7 +94,6 @@ use crate::vxlan::SOURCE_PORTS;
 
 /// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
 const PRIORITY: i32 = -300;
-
 
 const MESH_TCP: &str = "mesh_tcp";
 const MESH_UDP: &str = "mesh_udp";
@@ -169,10 +170,7 @@ fn prerouting() -> Chain {
 fn input(filter: &Filter) -> Chain {
     let from_container = rule("from a container", [from_ours(), vec![goto(CONTAINER)]].concat());
     let Some(number) = filter.vxlan_port else { return Hook::Input.filter(PRIORITY, vec![from_container]) };
-    let stranger = drop(
-        DropReason::NotFromPeer,
-        [TH_DPORT.is(number), is_protocol(UDP)].concat(),
-    );
+    let stranger = drop(DropReason::NotFromPeer, [TH_DPORT.is(number), is_protocol(UDP)].concat());
     Hook::Input.filter(PRIORITY, [from_peers(filter), vec![from_container, stranger]].concat())
 }
 
