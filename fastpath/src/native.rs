@@ -36,6 +36,9 @@
 //! }
 //! ```
 //!
+//! `nft` prints most of these fields as offsets. It names Ethernet fields only after a match of the input interface,
+//! which an egress hook lacks, and would refuse to copy a named IP address into a MAC address.
+//!
 //! **Probes** verify that the underlay forwards such packets. They use the first and the last address of the range,
 //! which no container has, and take the same path as container traffic. The peer's kernel reflects them, even if its
 //! router is down (see `vxlan::io::probe`).
@@ -52,7 +55,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::Ipv4Net;
-use weft_nftables::builder::{inside, outside};
+use weft_nftables::builder::{inside, is_ethernet, outside};
 use weft_nftables::ether_type::{ARP, IPV4};
 use weft_nftables::field::{
     ETHER_ADDRESSES, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP_DADDR, IP_SADDR, concat,
@@ -178,8 +181,6 @@ impl NativeRouting {
         rule("to a neighbour", [from_container, next, vec![ETHER_DADDR.store()], from_us, send(nic)])
     }
 
-    /// Returns the rules for the NIC. They match the EtherType only once, so `nft` prints their IP addresses as
-    /// integers. It would refuse to copy an IP address into a MAC address.
     fn arrive(&self, Redirects { nic: (nic, own), capture }: Redirects) -> Vec<Rule> {
         let [first, last] = probe_addresses(self.range);
         let between = |from: Ipv4Addr, to: Ipv4Addr| [IP_SADDR.is(from), IP_DADDR.is(to)].concat();
@@ -200,7 +201,7 @@ impl NativeRouting {
         vec![
             rule("not for a container", [outside(IP_DADDR, self.range.into()), stays()]),
             rule("not IPv4", [ETHER_TYPE.is_not(IPV4), stays()]),
-            rule("not from a neighbour", [ETHER_SADDR.not_within(NEIGHBOURS), stays()]),
+            rule("not from a neighbour", [is_ethernet(), ETHER_SADDR.not_within(NEIGHBOURS), stays()]),
             rule("reflect a probe", [between(first, last), swap, back, send(nic)]),
             rule("probe reply", [between(last, first), to_router.concat(), send(capture)]),
             rule("for a container", [inside(IP_SADDR, self.range.into()), macs.concat(), send(capture)]),

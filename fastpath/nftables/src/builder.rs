@@ -160,7 +160,7 @@ pub fn is_message(protocol: u8, kind: u8) -> Vec<Expression> {
     [is_protocol(protocol), ICMP_TYPE.is(kind)].concat()
 }
 
-/// Matches packets from an Ethernet interface. In the IP families, it must precede a field of the Ethernet header.
+/// Matches packets from an Ethernet interface. Outside the bridge family, it must precede an Ethernet field.
 pub fn is_ethernet() -> Vec<Expression> {
     Expression::Meta(Meta::LinkType).is(libc::ARPHRD_ETHER.to_ne_bytes())
 }

@@ -211,7 +211,9 @@ impl Connection {
             // `nft` owns the tables of a saved ruleset until it exits. The kernel then deletes or releases them, and
             // tells nobody.
             let failed = |error| Error::new(&self.table_id, "", "take over", &error);
-            if protection & FLAG_OWNER != 0 && !self.socket()?.wait_for_other_owner(&self.table_id.name).map_err(failed)? {
+            if protection & FLAG_OWNER != 0
+                && !self.socket()?.wait_for_other_owner(&self.table_id.name).map_err(failed)?
+            {
                 return Err(failed(io::Error::from_raw_os_error(libc::EINTR)));
             }
             self.seen = Some((revision, state));

@@ -183,7 +183,7 @@ impl<'a> Batch<'a> {
                     message.number(NFTA_SET_DATA_TYPE, kind);
                     message.number(NFTA_SET_DATA_LEN, length);
                 } else if set.key == Key::Ipv4Mac {
-                    message.number(NFTA_SET_DATA_TYPE, TYPE_ETHER);
+                    message.number(NFTA_SET_DATA_TYPE, TYPE_INTEGER);
                     message.number(NFTA_SET_DATA_LEN, 6);
                 } else {
                     message.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT);

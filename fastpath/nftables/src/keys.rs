@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::builder::{IpVersion, octets};
 use crate::decode::address;
-use crate::encode::{INTERFACE, userdata};
-use crate::field::{Field, NDP_MAC, NDP_TARGET};
+use crate::encode::{INTERFACE, payload_base, userdata};
+use crate::field::{ETHER_DADDR, Field, IP_DADDR, NDP_MAC, NDP_TARGET};
 use crate::table::{Element, Key};
 use crate::uapi::*;
 use crate::wire::until_zero;
@@ -20,7 +20,7 @@ pub(crate) fn key(key: Key) -> Option<(u32, u32, u32)> {
         Key::Protocol => (TYPE_PROTOCOL, 1, BYTEORDER_BIG),
         Key::Mark => (TYPE_MARK, 4, BYTEORDER_HOST),
         Key::Mac => (TYPE_ETHER, 6, BYTEORDER_BIG),
-        Key::Ipv4Mac => (pair(TYPE_IPV4, TYPE_ETHER), 4 + 8, BYTEORDER_INVALID),
+        Key::Ipv4Mac => (pair(TYPE_INTEGER, TYPE_INTEGER), 4 + 8, BYTEORDER_INVALID),
         Key::Ipv6Pair => (pair(TYPE_IPV6, TYPE_IPV6), 16 + 16, BYTEORDER_INVALID),
         Key::Ipv4Pair => (pair(TYPE_IPV4, TYPE_IPV4), 4 + 4, BYTEORDER_INVALID),
         Key::InterfaceMac => (pair(TYPE_INTERFACE, TYPE_ETHER), 16 + 8, BYTEORDER_INVALID),
@@ -56,17 +56,25 @@ pub(crate) fn type_of(key: Key) -> Vec<u8> {
     let number = |number: u32| number.to_ne_bytes().to_vec();
     let expression = |kind, attributes: &[Vec<u8>]| list(&[number(kind), list(attributes)]);
     let unnamed = |field: Field| {
-        let (_, offset, length) = field.position();
-        expression(EXPR_PAYLOAD, &[0, 0, PROTO_BASE_TRANSPORT_HDR, 8 * offset, 8 * length].map(number))
+        let (header, offset, length) = field.position();
+        // No protocol and no name. `nft` counts the headers from one.
+        expression(EXPR_PAYLOAD, &[0, 0, payload_base(header) + 1, 8 * offset, 8 * length].map(number))
     };
     let iifname = || expression(EXPR_META, &[number(NFT_META_IIFNAME)]);
-    let fields = match key {
-        Key::NdpTarget => unnamed(NDP_TARGET),
-        Key::InterfaceNdpTarget => expression(EXPR_CONCAT, &[iifname(), unnamed(NDP_TARGET)]),
-        Key::InterfaceNdpMac => expression(EXPR_CONCAT, &[iifname(), unnamed(NDP_MAC)]),
-        _ => return Vec::new(),
-    };
-    userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &fields)
+    let both =
+        |first, second| userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &expression(EXPR_CONCAT, &[first, second]));
+    match key {
+        Key::NdpTarget => userdata(NFTNL_UDATA_SET_KEY_TYPEOF, &unnamed(NDP_TARGET)),
+        Key::InterfaceNdpTarget => both(iifname(), unnamed(NDP_TARGET)),
+        Key::InterfaceNdpMac => both(iifname(), unnamed(NDP_MAC)),
+        Key::Ipv4Mac => [
+            both(unnamed(IP_DADDR), unnamed(ETHER_DADDR)),
+            userdata(NFTNL_UDATA_SET_DATABYTEORDER, &number(BYTEORDER_BIG)),
+            userdata(NFTNL_UDATA_SET_DATA_TYPEOF, &unnamed(ETHER_DADDR)),
+        ]
+        .concat(),
+        _ => Vec::new(),
+    }
 }
 
 /// Returns the `nft` datatype of a concatenated key with two fields. `first` may itself be a concatenation.

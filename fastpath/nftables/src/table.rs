@@ -458,7 +458,7 @@ pub enum Key {
     Mark,
     /// MAC addresses.
     Mac,
-    /// (IPv4 address, MAC) pairs.
+    /// (IPv4 address, MAC) pairs in [`Set::next_macs`], for lookups of both destinations in an egress hook.
     Ipv4Mac,
     /// Pairs of IPv4 addresses.
     Ipv4Pair,

@@ -115,7 +115,7 @@ fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool)
         prerouting.push(rule("from anywhere", [to_it.clone(), vec![goto(&name)]].concat()));
         output.push(rule("from this host", [to_it, set_label(), vec![goto(&name)]].concat()));
         let backends: Vec<Backend> = backends.iter().copied().filter(chosen).collect();
-        table.chains.insert(name, Chain { base: None, rules: round_robin(&backends) });
+        table.chains.insert(name, Chain { base: None, rules: round_robin(*protocol, &backends) });
     }
     table.chains.insert("prerouting".to_owned(), Hook::Prerouting.nat(priority, prerouting));
     table.chains.insert("output".to_owned(), Hook::Output.nat(priority, output));
@@ -124,10 +124,11 @@ fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool)
 
 /// Returns the round-robin DNAT rules. With three backends, the first gets every third connection, the second gets half
 /// of the rest, and the third gets the remainder. Without backends the packet is dropped, so the client retries.
-fn round_robin(backends: &[Backend]) -> Vec<Rule> {
+fn round_robin(protocol: Protocol, backends: &[Backend]) -> Vec<Rule> {
     let mut rules = Vec::new();
     for (left, backend) in (1..).zip(backends) {
-        let mut parts = IpVersion::of(backend.address.ip()).only();
+        // `nft` loads a translation of the port only after a match of the protocol.
+        let mut parts = [IpVersion::of(backend.address.ip()).only(), is_protocol(protocol as u8)].concat();
         if left > 1 {
             parts.extend([Expression::RoundRobin(left), is(&[0; 4])]);
         }

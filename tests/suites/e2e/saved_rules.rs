@@ -61,6 +61,8 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         let [mut web, mut far] = [fabric.container("web")?, fabric.container("far")?];
         host.attach_with(&mut web, &["--name", "web"])?;
         peer.attach_with(&mut far, &["--name", "far"])?;
+        let mut replica = fabric.container("replica")?;
+        peer.attach_with(&mut replica, &["--name", "far"])?;
         host.expect(&["expose"])?;
         host.expect(&["publish", "10.99.1.50:80", "far:80"])?;
         host.expect(&["egress", "web", "10.99.1.51"])?;
@@ -96,7 +98,8 @@ fn the_rules_of_native_routing_load() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         mesh(&mut hosts, &["--native-routing", "eth0"])?;
-        let saved = wait_rules(&hosts[0], &["fwd to"])?;
+        // The map of next hops gets an element for the peer's VXLAN device.
+        let saved = wait_rules(&hosts[0], &["fwd to", " . 0x677"])?;
         let booted = fabric.host("booted")?;
         // Linux before 6.16 needs the device of each hook.
         booted.netns().ip("link add weft-vx type bridge")?;
