@@ -9,7 +9,7 @@
 //!   set ndp_macs, set ndp_targets                               `macs` and `addresses6`, typed for the fields of NDP
 //!
 //!   chain prerouting {
-//!     ether daddr & 09:00:00:00:00:00 == 08:00:00:00:00:00
+//!     ether daddr 0a:*                              (and the same for 0e:*)
 //!       ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip     the shortcut
 //!     …                                             the rules for every port (see `ports`)
 //!     ether type ip iifname . ether saddr . ip saddr @addresses4 goto verify_ip
@@ -127,12 +127,15 @@ pub struct SpoofCheck {
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// Returns the shortcut rule, which lets the most common traffic skip the per-port rules. It matches unicast IPv4 with
-/// a verified source address that is sent to a container or a bridge. Their MAC addresses start with `0a` and `0e`, so
-/// testing two bits of the destination is enough to exclude multicast and VXLAN devices.
-pub(super) fn shortcut() -> Rule {
-    let to_one_of_ours = ETHER_DADDR.has_bits([0x09, 0, 0, 0, 0, 0], [0x08, 0, 0, 0, 0, 0]);
-    rule("own address, to a container or bridge", [to_one_of_ours, from_own_address()].concat())
+/// Returns the shortcut rules, which let the most common traffic skip the per-port rules. They match IPv4 with a
+/// verified source address that is sent to a container or a bridge. The first octet of the destination is enough to
+/// exclude multicast and VXLAN devices.
+pub(super) fn shortcuts() -> [Rule; 2] {
+    let shortcut = |why, first| rule(why, [ETHER_DADDR.starts_with(&[first]), from_own_address()].concat());
+    [
+        shortcut("own address, to a container", MacAddr::CONTAINER_PREFIX[0]),
+        shortcut("own address, to a bridge", MacAddr::from_peer(0).octets()[0]),
+    ]
 }
 
 /// Returns the rules that send frames from checked ports to the anti-spoofing chains.
@@ -187,7 +190,7 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
             };
             addresses.filter(|address| address.is_ipv4() == four).map(element).collect::<Vec<_>>()
         };
-        // Omit ports that use the MAC address of a VXLAN device, so that their frames never match the `shortcut` rule.
+        // Omit ports that use the MAC address of a VXLAN device, so that their frames never match the `shortcuts`.
         spoof_checks().filter(|(_, spoof_check)| !spoof_check.mac.is_vxlan()).flat_map(of).collect()
     };
     let macs = spoof_checks().map(|(name, check)| Element::InterfaceMac(name.clone(), check.mac.octets()));

@@ -91,9 +91,11 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
     let group = vec![Expression::Meta(Meta::GroupIn), Expression::IsNot(GROUP.to_ne_bytes().to_vec())];
     let device = |mac: Field| mac.starts_with(&MacAddr::VXLAN_PREFIX);
     let other_port = vec![IIFNAME, Expression::IsNot(HOST_VETH_PREFIX.into())];
+    let [to_container, to_bridge] = anti_spoofing::shortcuts();
     vec![
         accept("not a container port", other_port),
-        anti_spoofing::shortcut(),
+        to_container,
+        to_bridge,
         accept("uplink", uplink),
         accept("not a Weft interface", group),
         Blame::InputPort.drop(DropReason::FromVxlanMac, device(ETHER_SADDR)),
