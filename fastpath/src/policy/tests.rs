@@ -39,7 +39,6 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
         (
             format!("wv{at}"),
             Member {
-                host_access: HostAccess::All,
                 other_ports: Vec::new(),
                 addresses,
                 endpoints: vec![u32::from(*at) - 1],
@@ -153,7 +152,6 @@ fn a_remote_backend_is_enforced_even_if_local_containers_share_a_chain() {
     let policies =
         objects(3, &[("all", json!({"ingress": rules})), ("own", isolate("even", "none"))]).resolve();
     let member = |at: u8| Member {
-        host_access: HostAccess::All,
         addresses: [[10, 0, 0, at].into()].into(),
         other_ports: Vec::new(),
         endpoints: vec![u32::from(at) - 1],

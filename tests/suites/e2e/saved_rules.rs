@@ -67,6 +67,8 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         host.expect(&["publish", "10.99.1.50:80", "far:80"])?;
         host.expect(&["egress", "web", "10.99.1.51"])?;
         apply(fabric, host, &format!("{WEB}{MORE_RULES}"))?;
+        // A denied packet adds elements to the dynamic sets.
+        ensure!(!reaches(far.netns(), web.address())?, "the policy is not in force");
         let saved = wait_rules(
             host,
             &["weftviasleeve", "weftegress", "weftsubnets", "confirmed,dnat", "flags owner"],
