@@ -116,9 +116,17 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
     for change in changes.iter().cloned() {
         match change {
             TableChange::Create { what, mut table, summary } => {
-                let chains = table.chains.extract_if(.., |_, chain| chain.takes_effect()).collect();
+                // A chain that a map jumps to must exist, so only its rules wait.
+                let targets = map_targets(&table);
+                let late = table.chains.extract_if(.., |_, chain| chain.takes_effect());
+                let (emptied, chains): (BTreeMap<_, _>, _) =
+                    late.partition(|(name, _)| targets.contains(name));
+                table.chains.extend(emptied.keys().map(|name| (name.clone(), Chain::default())));
                 before.push(TableChange::Create { what, table, summary });
                 now.push(TableChange::Extend { what, chains, sets: BTreeMap::new() });
+                if !emptied.is_empty() {
+                    now.push(TableChange::Rewrite { what, chains: emptied });
+                }
             }
             TableChange::Extend { .. } => before.push(change),
             TableChange::Shrink { .. } => after.push(change),
@@ -130,6 +138,14 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
         }
     }
     [before, now, after]
+}
+
+/// Returns the names of the chains that the verdict maps of a table jump to.
+fn map_targets(table: &Table) -> BTreeSet<String> {
+    let elements = table.sets.values().flat_map(|set| set.elements.iter());
+    elements
+        .filter_map(|element| if let Element::Chain(_, name) = element { Some(name) } else { None })
+        .collect()
 }
 
 /// Displays the first [`SHOWN`] elements and a count of the rest.
