@@ -95,7 +95,7 @@ pub use native::io::NativePath;
 pub use native::{NativeRouting, Nic};
 pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, GatewayBridge, SecondaryInterface, SecondaryInterfaces};
-pub use policy::{Enforcement, Grant, Marks, Member, Permits};
+pub use policy::{Enforcement, Grant, Marks, Member, Permits, VIP_EXEMPTION};
 pub use problem::{Component, Problems};
 pub use subnets::SubnetRoutes;
 pub use subnets::io::RouteKeeper;

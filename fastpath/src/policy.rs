@@ -88,6 +88,9 @@ mod midstream;
 pub(crate) mod permits;
 pub(crate) mod secondary;
 
+/// The name prefix of the policies that admit the hosts which forward a VIP's clients. No other name has a space.
+pub const VIP_EXEMPTION: &str = "published port ";
+
 const PACKETS: &str = "network policies";
 const FRAMES: &str = "network policies for broadcasts";
 /// `NF_IP_PRI_FILTER`.
@@ -414,15 +417,24 @@ fn bridges(ours: &BridgeName, isolated: &[Isolated<'_>]) -> Set {
     Set::new(Key::Interface, others.chain([ours.to_string()]).map(Element::Interface).collect())
 }
 
-/// Builds a set with the pair (address, address) for each isolated container, to match traffic to itself.
+/// Builds a set with the pairs of addresses between which an isolated container reaches itself. Through DNAT, it may
+/// leave by one bridge and return by another.
 fn itself(isolated: &[Isolated<'_>], ip: IpVersion) -> Set {
-    let addresses = isolated.iter().flat_map(|one| &one.member.addresses);
-    let pair = |address: &IpAddr| match (ip, address) {
-        (IpVersion::V4, IpAddr::V4(four)) => Some(Element::Ipv4Pair(*four, *four)),
-        (IpVersion::V6, IpAddr::V6(six)) => Some(Element::Ipv6Pair(*six, *six)),
+    let mut pairs = Vec::new();
+    for Isolated { member, .. } in isolated {
+        let others: BTreeSet<IpAddr> =
+            member.other_ports.iter().flat_map(|port| &port.addresses).copied().collect();
+        pairs.extend(member.addresses.iter().map(|address| (*address, *address)));
+        for own in member.addresses.difference(&others) {
+            pairs.extend(others.iter().flat_map(|other| [(*own, *other), (*other, *own)]));
+        }
+    }
+    let element = |pair| match (ip, pair) {
+        (IpVersion::V4, (IpAddr::V4(from), IpAddr::V4(to))) => Some(Element::Ipv4Pair(from, to)),
+        (IpVersion::V6, (IpAddr::V6(from), IpAddr::V6(to))) => Some(Element::Ipv6Pair(from, to)),
         _ => None,
     };
-    Set::new(ip.pair(), addresses.filter_map(pair).collect())
+    Set::new(ip.pair(), pairs.into_iter().filter_map(element).collect())
 }
 
 /// Returns the rules that apply policies when a process on this host connects to a VIP backend on another host. This

@@ -36,6 +36,8 @@ pub struct DesiredVips {
     pub open: BTreeSet<(SocketAddr, Protocol)>,
     /// The backends of each published port of a VIP.
     pub ingress: BTreeMap<(SocketAddr, Protocol), Vec<Backend>>,
+    /// The published ports that this host does not translate, so that its new connections go to the VIP's owner.
+    pub via_owner: BTreeSet<(SocketAddr, Protocol)>,
     /// The egress configuration of each VIP.
     pub egress: BTreeMap<IpAddr, Egress>,
     /// The bridges of other programs on which our containers have ports.
@@ -148,6 +150,9 @@ impl DesiredVips {
             // An established TCP connection may continue to a backend that is temporarily out of rotation.
             Some(backends) => {
                 protocol != Protocol::Tcp && backends.iter().all(|one| one.address != flow.server)
+            }
+            None if protocol == Protocol::Tcp && self.via_owner.contains(&(flow.destination, protocol)) => {
+                false
             }
             None => before.ingress.contains_key(&(flow.destination, protocol)),
         }

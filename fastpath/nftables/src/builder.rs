@@ -167,9 +167,18 @@ pub fn is_ethernet() -> Vec<Expression> {
 
 /// Matches packets of connections whose destination has been translated (`ct status dnat`).
 pub fn is_dnat() -> Vec<Expression> {
+    dnat_bit(Expression::IsNot(vec![0; 4]))
+}
+
+/// Matches the connections that [`is_dnat`] does not.
+pub fn is_not_dnat() -> Vec<Expression> {
+    dnat_bit(is(&[0; 4]))
+}
+
+fn dnat_bit(comparison: Expression) -> Vec<Expression> {
     const IPS_DST_NAT: u32 = 1 << 5;
     let bit = Expression::Masked(IPS_DST_NAT.to_ne_bytes().into());
-    vec![Expression::Ct(CtKey::Status), bit, Expression::IsNot(vec![0; 4])]
+    vec![Expression::Ct(CtKey::Status), bit, comparison]
 }
 
 /// Matches if the register equals these bytes.

@@ -22,13 +22,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{IpVersion, goto, rule};
+use weft_nftables::builder::{IpVersion, goto, is_not_dnat, rule};
 use weft_nftables::{Expression, Rule, Table};
 use weft_policy::{Action, Direction, Policies, Policy, Tier};
 use weft_problem::DropReason;
 
 use super::conditions::{Encoder, SetMembers, add_addresses, hash};
-use super::{End, Isolated, Member, PacketKind, add_chain, denied};
+use super::{End, Isolated, Member, PacketKind, VIP_EXEMPTION, add_chain, denied};
 use crate::drops;
 
 /// The maximum number of nftables rules that are copied into a container's own chain. Containers that need more rules
@@ -129,6 +129,10 @@ impl<'a> Chains<'a> {
         let mut rules = Vec::new();
         for one in policy.rules(direction).unwrap_or_default() {
             let verdict = match one.action {
+                // The other host has evaluated only what it sends to the container's own address, not to a host port.
+                Action::Accept if policy.name.starts_with(VIP_EXEMPTION) => {
+                    rule(&policy.name, [is_not_dnat(), vec![Expression::Return]].concat())
+                }
                 Action::Accept => rule(&shortened(&policy.name), vec![Expression::Return]),
                 Action::Deny => deny(DropReason::PolicyDenied, &policy.name, direction, kind),
                 Action::Pass => rule(&shortened(&policy.name), vec![pass.clone()]),

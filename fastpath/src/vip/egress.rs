@@ -31,8 +31,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress,
-    within,
+    Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, is_not_dnat, octets, outside,
+    rule, suppress, within,
 };
 use weft_nftables::field::{ETHER_SADDR, IIFNAME, OIFNAME};
 use weft_nftables::protocol::{ICMP, ICMPV6};
@@ -174,7 +174,7 @@ fn from_another_host() -> Vec<Expression> {
     let from_a_bridge =
         [is_ethernet(), ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1])].concat();
     let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
-    [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins].concat()
+    [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins, is_not_dnat()].concat()
 }
 
 pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {

@@ -5,7 +5,7 @@
 //!   chain prerouting {
 //!     ip daddr 192.0.2.50 tcp dport 443 iifgroup <ours> ct label set 126
 //!     ip daddr 192.0.2.50 tcp dport 443 goto tcp-192.0.2.50-443
-//!     ip daddr @closed4 meta l4proto != icmp goto closed
+//!     ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed
 //!   }
 //!   chain output { ip daddr 192.0.2.50 tcp dport 443 ct label set 126 goto tcp-192.0.2.50-443 }
 //!   chain tcp-192.0.2.50-443 {
@@ -13,7 +13,7 @@
 //!     ct label set 126 dnat to 10.40.0.7:8443                         on another host
 //!   }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
-//!   chain input { ip daddr @closed4 meta l4proto != icmp goto closed }
+//!   chain input { ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed }
 //!   chain closed { ct direction reply accept; drop }
 //! }
 //! ```
@@ -21,8 +21,8 @@
 //! A client keeps its source address only if the backend's replies return through this host anyway. Otherwise the
 //! connection gets the label and is masqueraded.
 //!
-//! A VIP's other ports are closed twice: in `prerouting` against ports that containers publish on all addresses of the
-//! host, and in `input` against the host's own sockets.
+//! The owner closes a VIP's other ports twice: in `prerouting` and `output` against ports that containers publish on all
+//! addresses of the host, and in `input` against the host's own sockets.
 //!
 //! Backends that are reached over sleeve are not in this table. A second table has all backends and takes precedence.
 //! The kernel deletes the second table when the router exits, because sleeve backends are then unreachable.
@@ -90,6 +90,8 @@ fn persistent(vips: &DesiredVips) -> Table {
             within(set),
             META_L4PROTO,
             Expression::IsNot(vec![icmp]),
+            Expression::DestinationType,
+            Expression::this_host(),
             goto("closed"),
         ];
         input.push(rule("to a VIP", [version.only(), closed].concat()));
@@ -99,7 +101,9 @@ fn persistent(vips: &DesiredVips) -> Table {
     closed.extend(vips.open.iter().map(|(port, protocol)| accept("a service", is_for(*port, *protocol))));
     closed.push(drop(DropReason::PortNotPublished, Vec::new()));
     table.chains.insert("closed".to_owned(), Chain { base: None, rules: closed });
-    table.chains.entry("prerouting".to_owned()).or_default().rules.extend(input.clone());
+    for chain in ["prerouting", "output"] {
+        table.chains.entry(chain.to_owned()).or_default().rules.extend(input.clone());
+    }
     table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
     table.chains.insert("postrouting".to_owned(), postrouting());
     table

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_fastpath::Member;
+use weft_fastpath::{Member, VIP_EXEMPTION};
 use weft_policy::{
     Action, Block, Direction, Endpoint, Group, Peers, Policies, Policy, Ports, Protocol, Rule, Tier,
 };
@@ -17,7 +17,7 @@ use weft_policy::{
 pub(crate) struct Exemptions {
     /// Whether any VIP port is published. After a restart, this is known before the backends are discovered.
     pub(crate) is_published: bool,
-    /// The containers to which this host forwards clients.
+    /// The containers on other hosts to which this host may forward clients.
     pub(crate) backends: BTreeSet<IpAddr>,
     /// The exemptions for clients that other hosts forward here.
     pub(crate) trusted: Vec<Exemption>,
@@ -56,7 +56,7 @@ impl Exemptions {
             let protocol = Protocol::ALL.into_iter().find(|known| known.number() == exemption.protocol);
             let Some(protocol) = protocol.filter(|_| !members.is_empty()) else { continue };
             let blocks = exemption.hosts.iter().map(|host| Block { net: (*host).into(), except: Vec::new() });
-            let (all, name) = (opened.to_mut(), format!("published port {number}"));
+            let (all, name) = (opened.to_mut(), format!("{VIP_EXEMPTION}{number}"));
             // A container may have several addresses. Open the port only on the addresses for which the forwarding
             // hosts evaluate the policies.
             let addresses = Group {

@@ -80,7 +80,7 @@ impl VipController {
         let kernel = if self.is_watched() { self.kernel(context) } else { DesiredVips::default() };
         log_moves(&self.plan.kernel, &kernel);
         let has_egress_users = !self.config.egress_users(context.containers).is_empty();
-        let plan = Plan { exemptions: self.exemptions(&kernel, context), has_egress_users, kernel };
+        let plan = Plan { exemptions: self.exemptions(context), has_egress_users, kernel };
         std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
@@ -137,6 +137,11 @@ impl VipController {
             }
             lan.forwarding6.extend(address.is_ipv6().then(|| binding.name.clone()));
         }
+        // Without a backend for a `--local` port, this host and its containers are clients of the owner like any other.
+        let via_owner = lan.ingress.extract_if(.., |port, backends| {
+            backends.is_empty() && self.config.ingress[port].is_local && !lan.owned.contains_key(&port.0.ip())
+        });
+        lan.via_owner = via_owner.map(|(port, _)| port).collect();
         if !lan.forwarding6.is_empty() || lan.egress.keys().any(IpAddr::is_ipv6) {
             lan.forwarding6.insert(self.settings.kernel.bridge.to_string());
         }
@@ -232,9 +237,16 @@ impl VipController {
         egress
     }
 
-    /// Returns the backends to which this host forwards clients, and the hosts that forward clients here.
-    fn exemptions(&self, lan: &DesiredVips, context: &PlanContext<'_>) -> Exemptions {
-        let backends = lan.ingress.values().flatten().map(|backend| backend.address.ip());
+    /// Returns the backends to which this host may forward clients, and the hosts that forward clients here.
+    fn exemptions(&self, context: &PlanContext<'_>) -> Exemptions {
+        // A container's host trusts every candidate, so each evaluates all replicas, also those out of its rotation.
+        let ports = self.config.ingress.iter().filter(|((vip, _), _)| self.electors.contains_key(&vip.ip()));
+        let backends = ports.flat_map(|((vip, _), to)| {
+            let replicas = context.names.called_elsewhere(&to.name);
+            replicas.filter_map(|(_, replica)| {
+                of_version(vip.ip(), replica.named.addresses.iter().copied()).min()
+            })
+        });
         let mut exemptions = Exemptions {
             is_published: !self.config.ingress.is_empty(),
             backends: backends.collect(),

@@ -25,6 +25,11 @@ impl VipController {
         self.advertisements.candidate(vip, host).is_some_and(Candidate::is_eligible)
     }
 
+    /// Whether a port is published with `--local`.
+    pub(crate) fn is_local(&self, port: (SocketAddr, Protocol)) -> bool {
+        self.config.ingress.get(&port).is_some_and(|to| to.is_local)
+    }
+
     /// Returns the backends in the DNAT rules of `host`, each with its own host; `None` if the port is not published.
     pub(crate) fn backends_on(
         &self,

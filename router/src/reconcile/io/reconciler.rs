@@ -25,8 +25,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use weft_api::{ApiError, Descriptors, Diagnosis, Finding, Problem, Response, Severity};
 use weft_fastpath::{
-    Component, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification,
-    PortId, Problems, Underlay, UplinkPort, attach,
+    Component, ContainerLink, EntryChanges, Error, Fastpath, Fdb, KernelNotification, PortId, Problems,
+    Underlay, UplinkPort, attach,
 };
 use weft_gossip::io::supervisor::Supervised;
 
@@ -582,9 +582,7 @@ async fn maintain_prerequisites(
     }
     if changed.settings || changed.links {
         let warnings = fastpath.firewall.warnings();
-        problems.set(
-            Component::Settings,
-            prerequisites.keep_settings(&needs).await.into_iter().chain(warnings),
-        );
+        problems
+            .set(Component::Settings, prerequisites.keep_settings(&needs).await.into_iter().chain(warnings));
     }
 }

@@ -194,13 +194,21 @@ impl<'a> Tracer<'a> {
     ) -> Result<Vec<Outcome>, ApiError> {
         let Overview { vips, network, names, .. } = self.overview;
         let owner = vips.owner(dialled.server, network);
+        // The owner connects to a VIP from that address.
+        let as_owner =
+            owner.filter(|_| dialled.client == dialled.server).and_then(|owner| self.hosts.get(owner));
+        let from = as_owner.map_or(from, Place::Host);
+        let published = (SocketAddr::new(dialled.server, port.port), port.protocol);
         // Every host that could own the VIP translates the connections of its own clients.
-        let own = from.host().filter(|host| vips.is_candidate(dialled.server, host.name()));
+        let could_own = |host: PeerName| {
+            let has_backend = vips.backends_on(host, published, names).is_some_and(|all| !all.is_empty());
+            vips.is_candidate(dialled.server, host) && (has_backend || !vips.is_local(published))
+        };
+        let own = from.host().filter(|host| could_own(host.name()));
         let Some(host) = own.or_else(|| self.hosts.get(owner?)) else {
             return Ok(vec![dropped(dialled, "the VIP has no owner")]);
         };
-        let address = SocketAddr::new(dialled.server, port.port);
-        let Some(backends) = vips.backends_on(host.name(), (address, port.protocol), names) else {
+        let Some(backends) = vips.backends_on(host.name(), published, names) else {
             return Ok(vec![dropped(dialled, "nothing is published at this port of the VIP")]);
         };
         if backends.is_empty() {
