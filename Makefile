@@ -26,7 +26,7 @@ SUITES := $(filter-out podman soak upgrade,$(ALL_SUITES))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
 QUICK_OTHERS := architecture layers policies problems
-SLOW_ON_HOSTS := chaos cni e2e fault
+SLOW_ON_HOSTS := chaos cni e2e fault networks
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(SUITES))
 ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
 
@@ -76,7 +76,7 @@ test-all: setup-test-all test ## tier 2, before a merge: also every real-host te
 test-without-root: ### for root: `make test` as an ordinary user, with the same build
 	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
-NIGHTLY := test-timed e2e-internet e2e-chaos e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
   e2e-package e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
@@ -170,6 +170,18 @@ e2e-internet: tested ### three sites for an hour on a WAN with random faults
 e2e-chaos: tested ### real routers under random faults, one seed after the other for an hour
 	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_MINUTES=$(or $(MINUTES),60) \
 	  $(RUN_TESTS) --test=chaos -- --nocapture random_faults
+
+# SEED=7: the first seed; by default, every run has new ones. SEEDS=1: how many. SCENARIO=FILE: a printed scenario instead.
+NETWORKS = WEFT_SEED=$(or $(SEED),$$(date +%s)) $(if $(SCENARIO),WEFT_SCENARIO=$(abspath $(SCENARIO)))
+NETWORKS_TEST = $(if $(SCENARIO),recorded_,generated_)
+e2e-networks: tested ### 200 generated networks, whose real packets must keep five laws; docs/testing.md
+	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),200) $(RUN_TESTS) --test=networks -- --nocapture $(NETWORKS_TEST)
+
+# DEBIAN=13: the kernel of that release.
+e2e-networks-kernel: tested ### 20 of them on Linux 6.1, in a virtual machine
+	@tests/setup.sh kernels
+	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
+	  test $(TESTED) --test=networks -- --nocapture $(NETWORKS_TEST)
 
 # MINUTES=60: how long. SEED=7: draws how the cluster is founded; by default, every run has a new one.
 e2e-soak: build-release setup-test ### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay flat

@@ -1,5 +1,5 @@
 //! The harness's only unsafe code.
-#![expect(unsafe_code, reason = "a pre-exec hook, and two calls that no crate wraps")]
+#![expect(unsafe_code, reason = "a pre-exec hook, and a few calls that no crate wraps")]
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -61,4 +61,16 @@ pub(crate) fn open_tun(name: &str) -> std::io::Result<std::fs::File> {
 pub(crate) fn raise_thread_priority() {
     // SAFETY: the call takes no pointers. On Linux it concerns only the calling thread.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, -15) };
+}
+
+/// Lets this process open as many descriptors as its hard limit allows.
+pub fn raise_descriptor_limit() {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: both calls get a valid `rlimit`, and keep no pointer to it.
+    unsafe {
+        if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
+            limit.rlim_cur = limit.rlim_max;
+            libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit);
+        }
+    }
 }

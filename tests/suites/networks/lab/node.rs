@@ -1,0 +1,221 @@
+//! One real host, with its router and its container runtimes.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::json;
+use weft_api::{Client, Request, Response, Status};
+use weft_tests::cni::{self, Attachment, Conflist};
+use weft_tests::docker::IMAGE;
+use weft_tests::{Docker, Fabric, Founding, Host, Netns, deadline};
+
+use super::manifest::{qualified, word};
+use super::ruleset::Ruleset;
+use super::underlay::{self, Underlay, subnet};
+use crate::flows::{PORTS, host_port};
+use crate::network::Network;
+use crate::scenario::{self, Block, Container, Datapath, Lan, Namespace, Runtime, Service, Version};
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+pub(crate) struct Node<'a> {
+    fabric: &'a Fabric,
+    spec: scenario::Host,
+    docker: Option<Docker>,
+    pub(crate) host: Host,
+    pub(crate) ruleset: Ruleset,
+}
+
+impl<'a> Node<'a> {
+    /// Powers a host on. It has the disk of an earlier host with its number.
+    pub(super) fn boot(underlay: Underlay<'a>, spec: scenario::Host) -> Result<Self> {
+        let fabric = underlay.fabric;
+        let mut host = fabric.host_on(&format!("host{}", spec.id), &[])?;
+        underlay.plug_in(spec, host.netns())?;
+        if underlay.settings.secret {
+            host.set_secret("the secret of generated networks");
+        }
+        let docker = spec.docker.then(|| Docker::start(fabric, &host)).transpose()?;
+        docker.iter().try_for_each(Docker::wait)?;
+        let ruleset = Ruleset::of(&mut host)?;
+        Ok(Self { fabric, spec, docker, host, ruleset })
+    }
+
+    /// Starts the router, and returns once it answers.
+    pub(super) fn launch(&mut self, network: &Network) -> Result<()> {
+        let arguments = self.arguments(network);
+        self.host.launch(&Vec::from_iter(arguments.iter().map(String::as_str)))?;
+        self.host.wait_answers()
+    }
+
+    fn arguments(&self, network: &Network) -> Vec<String> {
+        let settings = network.settings;
+        let subnets = |lan| {
+            let all = settings.versions().iter().map(|version| subnet(Block::Lan(lan), *version).to_string());
+            Vec::from_iter(all).join(",")
+        };
+        let is_gateway =
+            |host: scenario::Host| settings.secret && network.next_hop(Lan::Front(host.site)) == Some(host);
+        let front = Lan::Front(self.spec.site);
+        let mut arguments = vec![format!("--site={}", word(self.spec.site))];
+        arguments.extend(Founding::OneHost.flag());
+        if is_gateway(self.spec) {
+            arguments.push("--gateway".to_owned());
+        }
+        if settings.ipv6 {
+            arguments.push(format!("--ipv6-prefix={}", subnet(Block::Overlay, Version::V6)));
+        }
+        if settings.secret && network.trusts(front) {
+            arguments.push(format!("--trusted-subnets={}", subnets(front)));
+        }
+        if settings.datapath == Datapath::Native {
+            arguments.push(format!("--native-routing=eth{}", underlay::number(front)));
+        }
+        if let Some(announcement) = network.announcement(self.spec.id) {
+            arguments.push(format!("--routed-subnets={}", subnets(Lan::Back(self.spec.site))));
+            arguments.extend((!announcement.masquerade).then(|| "--no-route-masquerade".to_owned()));
+        }
+        for &peer in network.hosts.iter().filter(|peer| **peer != self.spec) {
+            let address = underlay::address(Lan::Front(peer.site), peer.id, Version::V4);
+            if peer.site == self.spec.site {
+                arguments.push(address.to_string());
+            } else if is_gateway(self.spec) && is_gateway(peer) {
+                arguments.push(format!("quic://{address}"));
+            }
+        }
+        arguments
+    }
+
+    /// Does what an administrator does once on a new host.
+    pub(super) fn set_up(&mut self) -> Result<()> {
+        self.host.wait_ready()?;
+        if self.spec.exposed {
+            self.weft("expose")?;
+        }
+        if self.spec.docker {
+            let range = subnet(Block::Overlay, Version::V4);
+            self.docker(&format!("network create -d weft --ipam-driver weft --subnet {range} net"))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn attach(&self, container: Container) -> Result<Netns> {
+        let Service(name, namespace) = container.service;
+        if container.runtime == Runtime::Docker {
+            return self.run_in_docker(container);
+        }
+        let netns = Netns::create("container")?;
+        if container.runtime == Runtime::Cni {
+            cni::runtime(self.fabric, &self.host)?.add(&self.conflist()?, &attachment(container, &netns))?;
+        } else if namespace == Namespace::Default {
+            self.weft(&format!("attach --name {} {}", word(name), netns.name()))?;
+        } else {
+            self.weft(&format!(
+                "attach --name {} --namespace {} {}",
+                word(name),
+                word(namespace),
+                netns.name()
+            ))?;
+        }
+        Ok(netns)
+    }
+
+    pub(super) fn detach(&self, container: Container, netns: &Netns) -> Result<()> {
+        match container.runtime {
+            Runtime::Attach => self.weft(&format!("detach {}", netns.name())).map(drop),
+            Runtime::Docker => self.docker(&format!("rm --force {}", docker_name(container))).map(drop),
+            Runtime::Cni => {
+                cni::runtime(self.fabric, &self.host)?
+                    .del(&self.conflist()?, &attachment(container, netns))?;
+                Ok(())
+            }
+        }
+    }
+
+    fn conflist(&self) -> Result<Conflist> {
+        cni::network_with(&self.host, "1.0.0", json!({"capabilities": {"portMappings": true}}))
+    }
+
+    fn run_in_docker(&self, container: Container) -> Result<Netns> {
+        let Service(service, project) = container.service;
+        let name = docker_name(container);
+        let mut options = format!("--name {name} --network net --dns 169.254.32.53 --stop-timeout 0");
+        if project != Namespace::Default {
+            options += &format!(" --network-alias {}", word(service));
+            for (key, value) in
+                [("project", word(project)), ("service", word(service)), ("config-hash", name.clone())]
+            {
+                options += &format!(" --label com.docker.compose.{key}={value}");
+            }
+        }
+        if container.published {
+            options += &format!(" -p {0}:{1} -p {0}:{1}/udp", host_port(container.id), PORTS[0]);
+        }
+        self.docker(&format!("run --detach {options} {IMAGE} /bin/sleep 3600"))?;
+        Netns::of_process(
+            "container",
+            self.docker(&format!("inspect -f {{{{.State.Pid}}}} {name}"))?.parse()?,
+        )
+    }
+
+    fn docker(&self, words: &str) -> Result<String> {
+        self.docker.as_ref().context("no Docker")?.expect(&Vec::from_iter(words.split_whitespace()))
+    }
+
+    pub(super) fn weft(&self, words: &str) -> Result<String> {
+        self.host.expect(&Vec::from_iter(words.split_whitespace()))
+    }
+
+    /// Calls the API as `weft` does. A check has hundreds of questions, which is too many for a process each.
+    pub(crate) fn call(&self, request: &Request) -> Result<Response> {
+        Ok(Client::new(self.host.socket()).within(LIMIT).call(request)?)
+    }
+
+    /// Waits until the router has heard of everything in the network, and uses the intended datapath.
+    pub(super) fn wait_informed(&self, network: &Network) -> Result<()> {
+        deadline::until_true(&format!("{} is up to date", self.host.name()), LIMIT, || {
+            let Response::Status(status) = self.call(&Request::Status)? else { bail!("not a status") };
+            self.compare(&status, network).map(|()| true)
+        })
+        .map(drop)
+    }
+
+    fn compare(&self, status: &Status, network: &Network) -> Result<()> {
+        let Status { peers, policies, published, egress, routes, .. } = status;
+        let reachable = || peers.iter().filter(|peer| peer.reachable);
+        ensure!(reachable().count() + 1 == network.hosts.len(), "{peers:?}");
+        for peer in reachable().filter(|peer| peer.site == status.peer.site) {
+            ensure!(peer.datapath.map(word) == Some(word(network.settings.datapath)), "{peer:?}");
+        }
+        ensure!(policies.lagging.is_empty() && policies.closed.is_empty(), "{policies:?}");
+        ensure!(published.len() == 2 * network.vips.len(), "{published:?}");
+        ensure!(egress.len() == network.egress.len(), "{egress:?}");
+        for announcement in &network.announcements {
+            let lan = Lan::Back(network.host(announcement.host).site);
+            let is_routed = routes.iter().any(|route| route.subnet == subnet(Block::Lan(lan), Version::V4));
+            ensure!(is_routed || self.spec.is_on(lan), "{routes:?}");
+        }
+        Ok(())
+    }
+
+    /// Waits until the kernel has what the router wants.
+    pub(super) fn wait_reconciled(&self) -> Result<()> {
+        deadline::until_true("the plan is empty", LIMIT, || {
+            let plan = self.weft("doctor --plan")?;
+            ensure!(plan.contains("nothing"), "{plan}");
+            Ok(true)
+        })
+        .map(drop)
+    }
+}
+
+fn docker_name(container: Container) -> String {
+    qualified(container.service).replace('.', "-")
+}
+
+fn attachment(container: Container, netns: &Netns) -> Attachment {
+    let mapping = |protocol| json!({"hostPort": host_port(container.id), "containerPort": PORTS[0], "protocol": protocol});
+    let mappings = if container.published { json!(["tcp", "udp"].map(mapping)) } else { json!([]) };
+    let attachment = Attachment::new(&format!("c{}", container.id), netns);
+    attachment.arg("K8S_POD_NAME", &word(container.service.0)).capability("portMappings", mappings)
+}

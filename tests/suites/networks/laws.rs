@@ -1,0 +1,290 @@
+//! The five laws, and the check that compares a real network with the model.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use weft_api::{Request, Response};
+use weft_tests::{Fabric, deadline};
+
+use crate::flows::{self, Address, Choices, Flow, Kind, Party};
+use crate::lab::Lab;
+use crate::model::{self, Expectation, Verdict};
+use crate::probe::{Attempt, Probe};
+use crate::scenario::{Disruption, Id, Step};
+
+/// How long a round listens for what should not arrive. What comes later in the same check still counts.
+const WINDOW: Duration = Duration::from_millis(100);
+/// How many denials of one client a check looks up. The kernel records ten a second.
+const DENIALS_PER_CLIENT: usize = 5;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Symptom {
+    Escaped,
+    Unencrypted,
+    Opened,
+    Broken,
+    WrongVerdict,
+    HiddenDrop,
+    Unloadable,
+}
+
+impl fmt::Display for Symptom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::WrongVerdict => "law 1: `weft policy test` is wrong",
+            Self::HiddenDrop => "law 1: `weft policy drops` lacks a denial",
+            Self::Escaped => "law 2: a closed container is heard",
+            Self::Unencrypted => "law 3: a payload is unencrypted",
+            Self::Broken => "law 4: a flow does not work",
+            Self::Opened => "law 4: a forbidden flow arrives",
+            Self::Unloadable => "law 5: nft does not load what it has listed",
+        })
+    }
+}
+
+/// The details of each violation.
+pub(crate) type Violations = BTreeMap<(Symptom, Option<Flow>), String>;
+
+pub(crate) struct Laws {
+    pub(crate) violations: Violations,
+    /// How long a flow may take to work, or a denial to be listed.
+    limit: Duration,
+    probe: Probe,
+    expected: BTreeMap<Flow, Expectation>,
+    /// The first attempt that `expected` applies to.
+    first: usize,
+    /// What worked at the last check, if the steps since then have only added to the network.
+    kept: BTreeSet<(Flow, Party)>,
+}
+
+impl Laws {
+    pub(crate) fn new(fabric: &Fabric, limit: Duration) -> Result<Self> {
+        let probe = Probe::new(fabric)?;
+        Ok(Self {
+            violations: Violations::new(),
+            limit,
+            probe,
+            expected: BTreeMap::new(),
+            first: 0,
+            kept: BTreeSet::new(),
+        })
+    }
+
+    /// Takes a step, and records the violations that show during it.
+    pub(crate) fn take(&mut self, lab: &mut Lab<'_>, step: &Step) -> Result<()> {
+        if !matches!(step, Step::Check | Step::Join(_) | Step::Publish(_) | Step::Announce(_)) {
+            self.kept.clear();
+        }
+        lab.take(step, &mut |lab| {
+            self.begin(lab);
+            self.send(lab, |_, _| true, WINDOW)?;
+            self.find_unencrypted();
+            // The guide names a flush as a gap, and a reboot moves addresses.
+            if matches!(step, Step::Disrupt(_, Disruption::Restart)) {
+                self.find_forbidden();
+            }
+            Ok(())
+        })?;
+        if *step == Step::Check { self.check(lab) } else { Ok(()) }
+    }
+
+    fn check(&mut self, lab: &Lab<'_>) -> Result<()> {
+        self.begin(lab);
+        // The flows that work go first. They resolve the neighbours, and show that the last step is in force.
+        self.wait_until_flows_work(lab)?;
+        self.send(lab, |_, expectation| !expectation.has(Verdict::Works), WINDOW)?;
+        self.compare_verdicts(lab)?;
+        self.load_ruleset(lab);
+        self.wait_for_denials(lab)?;
+        self.probe.round(lab, &[], WINDOW)?;
+        self.find_forbidden();
+        self.find_unencrypted();
+        self.kept = self.working(lab)?;
+        self.kept
+            .retain(|(flow, _)| !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_)));
+        Ok(())
+    }
+
+    fn begin(&mut self, lab: &Lab<'_>) {
+        let flows = flows::all(&lab.network).into_iter();
+        self.expected = flows.map(|flow| (flow, model::expect(&lab.network, flow))).collect();
+        self.first = self.probe.attempts.len();
+    }
+
+    fn attempts(&self) -> &[Attempt] {
+        &self.probe.attempts[self.first..]
+    }
+
+    /// Tries the chosen flows. One to a VIP is repeated, so that each backend has its turn.
+    fn send(
+        &mut self,
+        lab: &Lab<'_>,
+        is_chosen: impl Fn(&Flow, &Expectation) -> bool,
+        window: Duration,
+    ) -> Result<()> {
+        let mut flows = Vec::new();
+        for (flow, _) in self.expected.iter().filter(|(flow, expectation)| is_chosen(flow, expectation)) {
+            flows.push(*flow);
+            if let Address::Vip(id, _) = flow.to {
+                flows.extend(lab.network.replicas(lab.network.vip(id).service).skip(1).map(|_| *flow));
+            }
+        }
+        self.probe.round(lab, &flows, window)
+    }
+
+    /// Returns the flows that have arrived with the right source and were answered, each with its server.
+    fn working(&self, lab: &Lab<'_>) -> Result<BTreeSet<(Flow, Party)>> {
+        let mut working = BTreeSet::new();
+        for Attempt { flow, arrivals, is_answered, .. } in self.attempts() {
+            if *is_answered || matches!(flow.kind, Kind::Raw(_)) {
+                let source =
+                    self.expected[flow].source.map(|source| lab.resolve(source, flow.version)).transpose()?;
+                let right = arrivals.iter().filter(|(_, seen)| source.is_none_or(|source| source == *seen));
+                working.extend(right.map(|(server, _)| (*flow, *server)));
+            }
+        }
+        Ok(working)
+    }
+
+    fn wait_until_flows_work(&mut self, lab: &Lab<'_>) -> Result<()> {
+        let mut missing = self.kept.clone();
+        missing.retain(|(flow, server)| !self.expected[flow].forbids(*server));
+        for (flow, expectation) in &self.expected {
+            let promised = expectation.servers.iter().filter(|(_, verdict)| **verdict == Verdict::Works);
+            missing.extend(promised.map(|(server, _)| (*flow, *server)));
+        }
+        for window in windows(self.limit) {
+            let flows: BTreeSet<Flow> = missing.iter().map(|(flow, _)| *flow).collect();
+            self.send(lab, |flow, _| flows.contains(flow), window)?;
+            missing = &missing - &self.working(lab)?;
+            if missing.is_empty() {
+                break;
+            }
+        }
+        for (flow, server) in missing {
+            let last = self.attempts().iter().rfind(|attempt| attempt.flow == flow).expect("it was sent");
+            let answer = if last.is_answered { "answered" } else { "unanswered" };
+            let details = format!("is for {server:?}, and arrived at {:?}, {answer}", last.arrivals);
+            self.violations.insert((Symptom::Broken, Some(flow)), details);
+        }
+        Ok(())
+    }
+
+    fn find_forbidden(&mut self) {
+        for Attempt { flow, arrivals, .. } in &self.probe.attempts[self.first..] {
+            let expectation = &self.expected[flow];
+            let is_forbidden = |server| server != flow.client && expectation.forbids(server);
+            if let Some((server, source)) = arrivals.iter().find(|(server, _)| is_forbidden(*server)) {
+                let symptom = if expectation.is_closed { Symptom::Escaped } else { Symptom::Opened };
+                self.violations
+                    .insert((symptom, Some(*flow)), format!("arrived at {server:?} from {source}"));
+            }
+        }
+    }
+
+    fn find_unencrypted(&mut self) {
+        for Attempt { flow, readable_on, .. } in &self.probe.attempts[self.first..] {
+            if let Some(lan) = readable_on.iter().find(|lan| self.expected[flow].secret_on.contains(lan)) {
+                self.violations
+                    .insert((Symptom::Unencrypted, Some(*flow)), format!("is readable on {lan:?}"));
+            }
+        }
+    }
+
+    /// Asks `weft policy test`, on any host, about each connection whose fate only the policies decide.
+    fn compare_verdicts(&mut self, lab: &Lab<'_>) -> Result<()> {
+        if lab.network.policies.is_empty() {
+            return Ok(());
+        }
+        let hosts: Vec<Id> = lab.nodes.keys().copied().collect();
+        let sources = self.attempts().iter().filter_map(|attempt| Some((attempt.flow, attempt.source?)));
+        for (flow, mut source) in BTreeMap::from_iter(sources) {
+            let expectation = &self.expected[&flow];
+            let is_container = |party: &Party| matches!(party, Party::Container(_));
+            let has_container = expectation.servers.keys().chain([&flow.client]).any(is_container);
+            let is_uncertain = expectation.has(Verdict::Unspecified) || expectation.has(Verdict::Forbidden);
+            if !has_container || expectation.servers.is_empty() || is_uncertain {
+                continue;
+            }
+            if let Party::Container(id) = flow.client {
+                source = lab.resolve(Address::Container(id), flow.version)?;
+            }
+            let any = Choices::about(&lab.network, flow).pick(&hosts);
+            let host = if let Address::Local(host, _) = flow.to { host } else { any };
+            let to = lab.resolve(flow.to, flow.version)?;
+            let port = format!("{}{}", flow.port, if flow.kind == Kind::Tcp { "" } else { "/udp" });
+            let question = format!("{source} {to} {port} on host{host}");
+            let request = Request::PolicyTest { from: source.to_string(), to: to.to_string(), port };
+            let (is_right, answer) = match lab.nodes[&host].call(&request) {
+                Ok(Response::PolicyVerdict(verdict)) => {
+                    (verdict.allowed != expectation.has(Verdict::Denied), verdict.reason)
+                }
+                Ok(other) => bail!("not a verdict: {other:?}"),
+                Err(error) => {
+                    // Only NAT can hide the verdict.
+                    let may_not_know = !matches!(flow.to, Address::Container(_));
+                    (may_not_know && error.to_string().contains("cannot tell"), error.to_string())
+                }
+            };
+            if !is_right {
+                self.violations
+                    .insert((Symptom::WrongVerdict, Some(flow)), format!("{question}: {answer:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats some denied flows until `weft policy drops` has one of their source ports.
+    fn wait_for_denials(&mut self, lab: &Lab<'_>) -> Result<()> {
+        let is_denied =
+            |expectation: &Expectation| expectation.has(Verdict::Denied) && !expectation.is_translated;
+        let mut denied =
+            Vec::from_iter(self.expected.keys().filter(|flow| is_denied(&self.expected[flow])).copied());
+        denied.sort_by_cached_key(|flow| (flow.client, Choices::about(&lab.network, flow)));
+        let by_client = denied.chunk_by(|one, other| one.client == other.client);
+        let mut missing: BTreeSet<Flow> =
+            by_client.flat_map(|flows| flows.iter().take(DENIALS_PER_CLIENT)).copied().collect();
+        for window in windows(self.limit) {
+            let mut ports = BTreeSet::new();
+            for node in lab.nodes.values() {
+                let Response::Denied(drops) = node.call(&Request::PolicyDrops)? else {
+                    bail!("not a list of drops")
+                };
+                ports.extend(drops.iter().map(|drop| drop.from_port));
+            }
+            for attempt in self.attempts() {
+                // A flow that has arrived instead breaks another law.
+                let has_arrived =
+                    attempt.arrivals.iter().any(|(server, _)| self.expected[&attempt.flow].forbids(*server));
+                if has_arrived || ports.contains(&attempt.source_port) {
+                    missing.remove(&attempt.flow);
+                }
+            }
+            if missing.is_empty() {
+                break;
+            }
+            self.send(lab, |flow, _| missing.contains(flow), 4 * WINDOW + window)?;
+        }
+        let hidden = missing
+            .into_iter()
+            .map(|flow| ((Symptom::HiddenDrop, Some(flow)), "is on no host's list".to_owned()));
+        self.violations.extend(hidden);
+        Ok(())
+    }
+
+    fn load_ruleset(&mut self, lab: &Lab<'_>) {
+        let host = Choices::about(&lab.network, &lab.network).pick(&lab.network.hosts).id;
+        if let Err(error) = lab.nodes[&host].ruleset.try_elsewhere() {
+            let error = Vec::from_iter(error.root_cause().to_string().lines().take(3)).join(" ");
+            self.violations.insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
+        }
+    }
+}
+
+/// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has passed.
+fn windows(limit: Duration) -> impl Iterator<Item = Duration> {
+    let end = deadline::now() + limit;
+    (1..).map(|round| WINDOW * round).take_while(move |_| deadline::now() < end)
+}

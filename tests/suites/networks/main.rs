@@ -1,0 +1,157 @@
+//! Generated networks on the real kernel. `docs/testing.md` states the five laws that they must keep.
+//!
+//! ```text
+//!   seed ── draw ──► scenario ──► lab ──── probe ───► laws ── a violation ──► shrink
+//!                        └──► network ── flows, model ──┘
+//! ```
+//!
+//! | variable | what it does |
+//! |---|---|
+//! | `WEFT_SEED=7` | begins with this seed |
+//! | `WEFT_SEEDS=200` | tries this many |
+//! | `WEFT_JOBS=3` | runs this many at once |
+//! | `WEFT_ROUTES=1` | also draws subnet routes |
+//! | `WEFT_SECONDS=30` | waits this long for a flow to work |
+//! | `WEFT_SHRINK=0` | does not shrink the first failure |
+//! | `WEFT_SCENARIO=FILE` | runs this file instead of those in `scenarios` |
+
+mod draw;
+mod flows;
+mod frames;
+mod lab;
+mod laws;
+mod model;
+mod network;
+mod probe;
+mod scenario;
+mod shrink;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rayon::iter::{ParallelBridge as _, ParallelIterator as _};
+
+use lab::Lab;
+use laws::{Laws, Violations};
+use scenario::Scenario;
+
+/// How long a flow may take to work while a scenario shrinks. Every try that still fails may wait this long.
+const SHRINKING_LIMIT: Duration = Duration::from_secs(5);
+
+fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+#[test]
+fn generated_networks_keep_the_five_laws() -> Result<()> {
+    let routes = number("WEFT_ROUTES") == Some(1);
+    let seeds = (number("WEFT_SEED").unwrap_or(1)..).take(number("WEFT_SEEDS").unwrap_or(6));
+    run_all(seeds.map(|seed| (format!("seed {seed}"), draw::scenario(seed, routes))).collect())
+}
+
+#[test]
+fn recorded_scenarios_keep_the_five_laws() -> Result<()> {
+    let files: Vec<PathBuf> = match std::env::var_os("WEFT_SCENARIO") {
+        Some(file) => vec![file.into()],
+        None => {
+            let entries =
+                std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/suites/networks/scenarios"))?;
+            entries.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?
+        }
+    };
+    let read =
+        |file: &PathBuf| Ok((file.display().to_string(), Scenario::parse(&std::fs::read_to_string(file)?)?));
+    run_all(files.iter().map(read).collect::<Result<_>>()?)
+}
+
+#[test]
+fn a_printed_scenario_reads_back() -> Result<()> {
+    for scenario in (0..20).map(|seed| draw::scenario(seed, true)) {
+        ensure!(Scenario::parse(&scenario.to_string())? == scenario, "{scenario}");
+    }
+    Ok(())
+}
+
+/// Runs named scenarios in parallel, and shrinks the first that breaks a law.
+#[expect(clippy::print_stdout, reason = "a long run shows its progress")]
+fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
+    // Each flow of a round has a socket.
+    weft_tests::sys::raise_descriptor_limit();
+    let limit = Duration::from_secs(number("WEFT_SECONDS").unwrap_or(30));
+    let run_one = |(name, scenario): (String, Scenario)| {
+        let outcome = run(&scenario, limit).transpose();
+        match &outcome {
+            None => println!("{name} passes"),
+            Some(Ok(failure)) => println!("{name} fails:\n{failure}"),
+            Some(Err(error)) => println!("{name} fails: {error:#}\n{scenario}"),
+        }
+        Some((name, outcome?.ok()))
+    };
+    let pool = rayon::ThreadPoolBuilder::new().num_threads(number("WEFT_JOBS").unwrap_or(3)).build()?;
+    let (names, failures): (Vec<_>, Vec<_>) =
+        pool.install(|| scenarios.into_iter().par_bridge().filter_map(run_one).unzip());
+    match failures.into_iter().flatten().next() {
+        Some(failure) if number("WEFT_SHRINK") != Some(0) => {
+            bail!("{names:?} fail. In short:\n{}", failure.shrink())
+        }
+        _ => ensure!(names.is_empty(), "{names:?} fail"),
+    }
+    Ok(())
+}
+
+/// Runs a scenario up to the first step that breaks a law.
+fn run(scenario: &Scenario, limit: Duration) -> Result<Option<Failure>> {
+    let mut failure = None;
+    weft_tests::scenario(|fabric| {
+        let mut lab = Lab::new(fabric, scenario.settings)?;
+        let mut laws = Laws::new(fabric, limit)?;
+        for (at, step) in scenario.steps.iter().enumerate() {
+            laws.take(&mut lab, step).with_context(|| format!("step {}, {step:?}", at + 1))?;
+            if !laws.violations.is_empty() {
+                let scenario = Scenario { steps: scenario.steps[..=at].to_vec(), ..*scenario };
+                failure = Some(Failure { scenario, violations: laws.violations });
+                if let Some(s) = number("WEFT_HOLD") {
+                    println!("HOLD {} {}", fabric.home().display(), failure.as_ref().unwrap());
+                    weft_tests::deadline::pause(Duration::from_secs(s));
+                } // DEBUG
+                break;
+            }
+        }
+        Ok(())
+    })?;
+    Ok(failure)
+}
+
+struct Failure {
+    scenario: Scenario,
+    violations: Violations,
+}
+
+impl Failure {
+    /// Returns a smaller failure that has the gravest of these violations.
+    fn shrink(self) -> Self {
+        let Self { scenario, mut violations } = self;
+        let gravest = *violations.keys().next().expect("a failure has a violation");
+        let scenario = shrink::shrink(scenario, |smaller| match run(smaller, SHRINKING_LIMIT) {
+            Ok(Some(failure)) if failure.violations.contains_key(&gravest) => {
+                violations = failure.violations;
+                true
+            }
+            _ => false,
+        });
+        Self { scenario, violations }
+    }
+}
+
+/// A scenario file, with the violations as comments.
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for ((symptom, flow), details) in &self.violations {
+            let flow = flow.map(|flow| format!("{flow}: ")).unwrap_or_default();
+            writeln!(f, "# {symptom}: {flow}{details}")?;
+        }
+        self.scenario.fmt(f)
+    }
+}

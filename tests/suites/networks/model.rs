@@ -1,0 +1,228 @@
+//! What must happen to a flow, according to the guides. The model shares no code with the product, and reads nothing
+//! from it.
+//!
+//! A flow takes a [`path`] to its address, is forwarded there to some servers, and must pass their [`policies`].
+
+mod path;
+mod policies;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::flows::{self, Address, Flow, Frame, Kind, Local, Mac, PORTS, Party, Source, VIP_PORT, host_port};
+use crate::network::Network;
+use crate::scenario::{Container, Lan, Runtime, Version, Vip};
+use path::Path;
+use policies::{Direction, allows, is_closed, is_isolated};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The flow arrives, and so does the reply.
+    Works,
+    /// It would work, but a policy drops it.
+    Denied,
+    /// A policy drops it, if it gets that far.
+    Forbidden,
+    /// The guides promise nothing, or it depends on an election.
+    Unspecified,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Expectation {
+    /// The flow arrives at no other party.
+    pub(crate) servers: BTreeMap<Party, Verdict>,
+    /// The source address that the server sees, where the guides promise one.
+    pub(crate) source: Option<Address>,
+    /// The links on which the payload must not be readable.
+    pub(crate) secret_on: BTreeSet<Lan>,
+    /// Whether the client may have no connection at all.
+    pub(crate) is_closed: bool,
+    /// Whether NAT or a proxy may change the source port before a policy drops the flow.
+    pub(crate) is_translated: bool,
+}
+
+impl Expectation {
+    pub(crate) fn has(&self, verdict: Verdict) -> bool {
+        self.servers.values().any(|own| *own == verdict)
+    }
+
+    pub(crate) fn forbids(&self, server: Party) -> bool {
+        self.servers
+            .get(&server)
+            .is_none_or(|verdict| matches!(verdict, Verdict::Denied | Verdict::Forbidden))
+    }
+}
+
+pub(crate) fn expect(network: &Network, flow: Flow) -> Expectation {
+    let client = if let Party::Container(id) = flow.client { Some(network.container(id)) } else { None };
+    let model = Model { network, flow, client };
+    let mut expectation = match (flow.kind, client) {
+        (Kind::Raw(frame), Some(client)) => model.frame(frame, client),
+        _ => model.connection(),
+    };
+    expectation.is_closed = client.is_some_and(|client| is_closed(network, client));
+    expectation
+}
+
+struct Model<'a> {
+    network: &'a Network,
+    flow: Flow,
+    client: Option<Container>,
+}
+
+/// A party to which the address of a flow leads.
+struct Server {
+    party: Party,
+    port: u16,
+    is_certain: bool,
+}
+
+impl Model<'_> {
+    fn connection(&self) -> Expectation {
+        let Some(path) = path::find(self.network, self.flow) else { return Expectation::default() };
+        let mut expectation = Expectation::default();
+        if path.is_private {
+            let is_an_end = |lan| self.flow.client == Party::Machine(lan) || self.flow.to.lan() == Some(lan);
+            expectation.secret_on = self.untrusted().filter(|lan| !is_an_end(*lan)).collect();
+        }
+        if let ([source], Address::Container(_) | Address::Machine(_)) = (&path.sources[..], self.flow.to) {
+            expectation.source = path.is_certain.then_some(*source);
+        }
+        for server in self.servers() {
+            let may_leave = self.may_leave(&path, &server);
+            let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
+            // `docker-proxy` answers a datagram from whichever address the host's routes prefer.
+            let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
+            let is_certain = path.is_certain && server.is_certain && is_answered;
+            let verdict = match path.sources.iter().filter(|source| passes(source)).count() {
+                0 if is_certain => Verdict::Denied,
+                0 => Verdict::Forbidden,
+                count if is_certain && count == path.sources.len() => Verdict::Works,
+                _ => Verdict::Unspecified,
+            };
+            expectation.servers.insert(server.party, verdict);
+            expectation.is_translated |= may_leave && (path.is_masqueraded || self.is_proxied(&server));
+        }
+        expectation
+    }
+
+    fn untrusted(&self) -> impl Iterator<Item = Lan> {
+        self.network.lans().into_iter().filter(|lan| !self.network.trusts(*lan))
+    }
+
+    fn servers(&self) -> Vec<Server> {
+        let port = self.flow.port;
+        let only = |party, port| vec![Server { party, port, is_certain: true }];
+        match self.flow.to {
+            Address::Container(id) => only(Party::Container(id), port),
+            Address::Machine(lan) => only(Party::Machine(lan), port),
+            Address::Bridge(host) | Address::Nic(host, _) | Address::Local(host, _) => {
+                match self.network.containers_on(host).find(|container| host_port(container.id) == port) {
+                    Some(container) => only(Party::Container(container.id), PORTS[0]),
+                    None => only(Party::Host(host), port),
+                }
+            }
+            Address::Vip(id, _) if port == VIP_PORT => self.backends(self.network.vip(id)),
+            Address::Vip(..) | Address::Broadcast => Vec::new(),
+        }
+    }
+
+    /// The nearest backends are certain to get clients. With `--local`, that needs a single host that can be the owner.
+    fn backends(&self, vip: Vip) -> Vec<Server> {
+        let replicas = || self.network.replicas(vip.service);
+        let is_near = |backend: &Container| {
+            let host = self.network.host(backend.host);
+            host.is_on(vip.lan) || (!vip.local && vip.lan == Lan::Back(host.site))
+        };
+        let near: BTreeSet<_> = replicas().filter(is_near).map(|backend| backend.host).collect();
+        let server = |backend: Container| {
+            let is_certain =
+                if vip.local { near == [backend.host].into() } else { near.is_empty() || is_near(&backend) };
+            Server { party: Party::Container(backend.id), port: PORTS[0], is_certain }
+        };
+        replicas().map(server).collect()
+    }
+
+    /// Returns the server if the flow is for a port that Docker publishes.
+    fn behind_docker(&self, server: &Server) -> Option<Container> {
+        let Party::Container(id) = server.party else { return None };
+        let container = self.network.container(id);
+        (container.runtime == Runtime::Docker && self.flow.to.host().is_some()).then_some(container)
+    }
+
+    /// Whether `docker-proxy` takes the connection, and repeats it from the host.
+    fn is_proxied(&self, server: &Server) -> bool {
+        self.behind_docker(server).is_some_and(|server| {
+            let is_neighbour =
+                |client: Container| client.runtime == Runtime::Docker && client.host == server.host;
+            let by_overlay =
+                self.flow.to.is_overlay() || self.flow.to == Address::Local(server.host, Local::NameServer);
+            self.flow.version == Version::V6
+                || self.flow.to == Address::Local(server.host, Local::Loopback)
+                || (self.client.is_some_and(is_neighbour) && !by_overlay)
+        })
+    }
+
+    /// Egress rules see the server if the client's own host translates the address, and otherwise the address.
+    fn may_leave(&self, path: &Path, server: &Server) -> bool {
+        let Some(client) = self.client else { return true };
+        if let Party::Container(id) = server.party
+            && path.is_local
+            && !self.is_proxied(server)
+        {
+            return allows(self.network, client, Direction::Egress, Address::Container(id), server.port);
+        }
+        allows(self.network, client, Direction::Egress, self.flow.to, self.flow.port)
+    }
+
+    fn may_enter(&self, path: &Path, source: Address, server: &Server) -> bool {
+        let Party::Container(id) = server.party else { return true };
+        let container = self.network.container(id);
+        let is_own_host =
+            self.flow.client == Party::Host(container.host) && (path.is_local || self.flow.to.is_overlay());
+        if is_own_host && self.behind_docker(server).is_none() {
+            return true;
+        }
+        let proxy = Address::Local(container.host, Local::DockerGateway);
+        let source = if self.is_proxied(server) { proxy } else { source };
+        allows(self.network, container, Direction::Ingress, source, server.port)
+    }
+
+    /// A raw frame gets no further than an honest packet would. Only an ordinary broadcast has to arrive.
+    fn frame(&self, frame: Frame, client: Container) -> Expectation {
+        let Self { network, flow, .. } = *self;
+        let mut expectation = Expectation::default();
+        if flow.to.lan().is_none() && !frame.second_interface {
+            expectation.secret_on = self.untrusted().collect();
+        }
+        // A bridge without STP forwards the first of the reserved addresses.
+        let is_for_the_veth = matches!(frame.mac, Mac::Reserved(1..));
+        let is_hostile = frame.advertisement || frame.source == Source::Forged || is_for_the_veth;
+        if is_hostile || !allows(network, client, Direction::Egress, flow.to, flow.port) {
+            return expectation;
+        }
+        let receivers: Vec<Party> = if flow.to == Address::Broadcast {
+            flows::parties(network).filter(|party| !matches!(party, Party::Machine(_))).collect()
+        } else {
+            self.servers().iter().map(|server| server.party).collect()
+        };
+        for party in receivers {
+            let mut verdict = Verdict::Unspecified;
+            if let Party::Container(id) = party {
+                let server = network.container(id);
+                if !allows(network, server, Direction::Ingress, Address::Container(client.id), flow.port) {
+                    continue;
+                }
+                let are_open = !is_isolated(network, client, Direction::Egress)
+                    && !is_isolated(network, server, Direction::Ingress);
+                let is_ordinary = frame == Frame::ORDINARY
+                    && flow.to == Address::Broadcast
+                    && network.settings.versions().contains(&flow.version);
+                if is_ordinary && are_open && id != client.id {
+                    verdict = Verdict::Works;
+                }
+            }
+            expectation.servers.insert(party, verdict);
+        }
+        expectation
+    }
+}

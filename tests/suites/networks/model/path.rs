@@ -1,0 +1,153 @@
+//! Routing and SNAT: whether a flow gets to its address without policies, and with which source.
+
+use crate::flows::{Address, Flow, Local, Party};
+use crate::network::Network;
+use crate::scenario::{Container, Host, Lan, Runtime, Version};
+
+pub(super) struct Path {
+    /// The source at the far end. There are several if it depends on the owner of a VIP or the choice of an announcer.
+    pub(super) sources: Vec<Address>,
+    /// Whether the guides promise this path. Otherwise they merely do not forbid it.
+    pub(super) is_certain: bool,
+    /// Whether the address belongs to the client's own host, or is a VIP that this host could own.
+    pub(super) is_local: bool,
+    /// Whether the flow uses only the overlay and the LANs at its ends.
+    pub(super) is_private: bool,
+    pub(super) is_masqueraded: bool,
+}
+
+impl Path {
+    fn from(source: Address) -> Self {
+        Self {
+            sources: vec![source],
+            is_certain: true,
+            is_local: false,
+            is_private: true,
+            is_masqueraded: false,
+        }
+    }
+
+    fn public(source: Address) -> Self {
+        Self { is_private: false, ..Self::from(source) }
+    }
+
+    fn certain_if(self, condition: bool) -> Self {
+        Self { is_certain: self.is_certain && condition, ..self }
+    }
+}
+
+/// Returns `None` if the flow must not get there.
+pub(super) fn find(network: &Network, flow: Flow) -> Option<Path> {
+    match flow.client {
+        Party::Container(id) => from_container(network, network.container(id), flow),
+        Party::Host(id) => from_host(network, network.host(id), flow.to),
+        Party::Machine(lan) => from_machine(network, lan, flow),
+    }
+}
+
+fn is_local(network: &Network, host: Host, to: Address) -> bool {
+    let Address::Vip(id, lan) = to else { return to.host() == Some(host.id) };
+    let vip = network.vip(id);
+    host.is_on(lan) && (!vip.local || network.replicas(vip.service).any(|backend| backend.host == host.id))
+}
+
+/// Subnet routes do not apply to a host's own packets.
+fn from_host(network: &Network, host: Host, to: Address) -> Option<Path> {
+    let path = match to.lan() {
+        Some(lan) if host.is_on(lan) => Path::from(Address::Nic(host.id, lan)),
+        Some(Lan::Back(_)) => return None,
+        Some(_) => Path::public(Address::Nic(host.id, Lan::Front(host.site))),
+        None if !to.is_overlay() => Path::from(to),
+        None if host.exposed => Path::from(Address::Bridge(host.id)),
+        None => Path::public(Address::Bridge(host.id)).certain_if(false),
+    };
+    Some(Path { is_local: is_local(network, host, to), ..path })
+}
+
+fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Path> {
+    let host = network.host(client.host);
+    let own = Address::Container(client.id);
+    let direct = Path { is_local: is_local(network, host, flow.to), ..Path::from(own) };
+    let Some(lan) = flow.to.lan() else {
+        // Only DNS is promised at the address of the DNS server.
+        let is_promised = flow.to != Address::Local(host.id, Local::NameServer);
+        return Some(Path { is_private: is_promised, ..direct.certain_if(is_promised) });
+    };
+    let has_gateway = match client.runtime {
+        Runtime::Attach => host.exposed,
+        Runtime::Cni => true,
+        Runtime::Docker => flow.version == Version::V4,
+    };
+    let egress = network
+        .egress
+        .iter()
+        .find(|egress| egress.service == client.service && egress.version == flow.version);
+    let path = if direct.is_local {
+        // The other ports of a VIP are not translated, so they count as external.
+        Path { is_private: egress.is_none(), ..direct }
+    } else if let Some(routed) = by_announcer(network, own, flow.to).filter(|_| !host.is_on(lan)) {
+        routed
+    } else if let Some(egress) = egress {
+        let mut path = Path::public(Address::Vip(egress.id, Lan::Front(egress.site)));
+        // The owner of the egress IP may itself be the destination.
+        if network.hosts.iter().any(|owner| owner.site == egress.site && is_local(network, *owner, flow.to)) {
+            path.sources.push(own);
+            // A documented limit: it cannot pass the connection on to a backend on another host.
+            path.is_certain = !matches!(flow.to, Address::Vip(..));
+        }
+        Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
+    } else {
+        let mut path = Path { is_masqueraded: true, ..from_host(network, host, flow.to)? };
+        if network.announcements_of(lan).any(|announcement| !announcement.masquerade) {
+            path.sources.push(own);
+        }
+        path
+    };
+    Some(path.certain_if(has_gateway))
+}
+
+fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
+    let own = Address::Machine(lan);
+    let is_public = |lan| !matches!(lan, Lan::Back(_));
+    if flow.to.lan() == Some(lan) {
+        return Some(Path::from(own));
+    }
+    if is_public(lan) && flow.to.lan().is_some_and(is_public) {
+        return Some(Path::public(own));
+    }
+    let next_hop = network.next_hop(lan)?;
+    if network.announcements_of(lan).any(|announcement| announcement.host == next_hop.id) {
+        if flow.to.is_overlay() {
+            return Some(Path::from(own));
+        }
+        if let Some(routed) = by_announcer(network, own, flow.to) {
+            return Some(routed);
+        }
+    }
+    // Linux answers for each of its addresses on every NIC. A host that was a router before Weft stays one.
+    let is_router =
+        next_hop.forwards || next_hop.docker || flow.version == Version::V6 || !network.settings.routes;
+    let has_route = flow.to.lan().is_some_and(|lan| is_public(lan) || next_hop.is_on(lan));
+    (is_local(network, next_hop, flow.to) || (is_router && has_route))
+        .then(|| Path::public(own).certain_if(false))
+}
+
+/// Returns the path of a subnet route, if the LAN of `to` is announced.
+fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
+    let lan = to.lan()?;
+    let mut path = Path { sources: Vec::new(), ..Path::from(own) };
+    for announcement in network.announcements_of(lan) {
+        let announcer = network.host(announcement.host);
+        if is_local(network, announcer, to) {
+            path.sources.push(own);
+        } else if announcement.masquerade {
+            path.sources.push(Address::Nic(announcer.id, lan));
+            path.is_masqueraded = true;
+        } else {
+            // The reply needs a route through the announcer.
+            path.sources.push(own);
+            path.is_certain &= to == Address::Machine(lan) && network.next_hop(lan) == Some(announcer);
+        }
+    }
+    (!path.sources.is_empty()).then_some(path)
+}
