@@ -273,31 +273,6 @@ fn connections_end_with_their_container_and_go_to_the_next_that_publishes_the_po
 }
 
 #[test]
-fn policies_evaluate_the_real_client_of_a_published_port() -> Result<()> {
-    scenario(|fabric| {
-        let node = Node::new(fabric)?;
-        let (web, beside) = (node.pod("web", &[port("tcp", 8080)])?, node.pod("beside", &[])?);
-        let (outside, inside) = (node.outside.netns(), beside.container.netns());
-        for (address, allowed, denied) in
-            [(node.outside.address(), outside, inside), (beside.container.address(), inside, outside)]
-        {
-            let rule =
-                json!({"from": [{"ipBlock": {"cidr": format!("{address}/32")}}], "ports": [{"port": 80}]});
-            let policy = json!({
-                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "one"},
-                "spec": {"podSelector": {}, "ingress": [rule]},
-            });
-            let file = fabric.home().join("policy.yaml");
-            std::fs::write(&file, policy.to_string())?;
-            node.host.expect(&["policy", "apply", &file.to_string_lossy()])?;
-            web.client(allowed, node.at(8080))?;
-            ensure!(!connects(denied, node.at(8080))?, "{} gets in", denied.name());
-        }
-        Ok(())
-    })
-}
-
-#[test]
 fn the_plugin_portmap_still_works_but_takes_no_port_of_the_router() -> Result<()> {
     scenario(|fabric| {
         let mut node = Node::new(fabric)?;

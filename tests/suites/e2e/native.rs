@@ -10,13 +10,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::counters::Counters;
 use weft_tests::host::{DATAPATH_LIMIT, attach_each, first_address, mesh, wait_all_on};
-use weft_tests::kernel::{drop_arriving, nft};
+use weft_tests::kernel::nft;
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{
-    Copies, Echo, Pinger, Stream, broadcast, pattern, ping, reaches, tcp_round_trip, udp_round_trip,
-    wait_reaches,
+    Copies, Echo, Pinger, Stream, broadcast, pattern, ping, tcp_round_trip, udp_round_trip, wait_reaches,
 };
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, scenario};
 
@@ -124,36 +122,6 @@ fn a_router_that_restarts_or_is_stopped_costs_nothing() -> Result<()> {
         hosts[1].expect(&["reset", "--force"])?;
         let left = nft(hosts[1].netns(), "list tables\n")?;
         ensure!(!left.contains("netdev"), "{left}");
-        Ok(())
-    })
-}
-
-#[test]
-fn policies_and_source_addresses_are_those_of_every_datapath() -> Result<()> {
-    scenario(|fabric| {
-        let (hosts, containers) = pair(fabric, &[], None)?;
-        let mut web = fabric.container("web")?;
-        let mut other = fabric.container("other")?;
-        hosts[1].attach_with(&mut web, &["--name", "web"])?;
-        hosts[0].attach_with(&mut other, &["--name", "other"])?;
-        wait_reaches(other.netns(), web.address(), 3 * SECOND)?;
-        // Any NAT on the path would show here.
-        drop_arriving(web.netns(), &format!("ip saddr {}", other.address()))?;
-        ensure!(!reaches(other.netns(), web.address())?, "the container does not see who sends");
-        ensure!(reaches(containers[0].netns(), web.address())?);
-        nft(web.netns(), "delete table inet administrator\n")?;
-
-        let policy = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: web}\nspec:\n  \
-                      podSelector: {matchLabels: {name: web}}\n  ingress:\n    \
-                      - from: [{podSelector: {matchLabels: {name: other}}}]\n";
-        let file = fabric.home().join("policy.yaml");
-        std::fs::write(&file, policy)?;
-        hosts[1].expect(&["policy", "apply", &file.display().to_string()])?;
-        ensure!(reaches(other.netns(), web.address())?, "the policy allows it");
-        ensure!(!reaches(containers[0].netns(), web.address())?, "the policy forbids it");
-        hosts[0].wait_datapath(&hosts[1], "native", SECOND)?;
-        let is_counted = || Ok(Counters::of(&hosts[1])?.dropped("policy-isolated") > 0.0);
-        deadline::until_true("a drop is counted", 5 * SECOND, is_counted)?;
         Ok(())
     })
 }

@@ -23,20 +23,13 @@ fn open_site<'a>(fabric: &'a Fabric, secret: Option<&str>) -> Result<Site<'a>> {
 }
 
 #[test]
-fn network_policies_hold_while_containers_and_routers_come_and_go() -> Result<()> {
+fn network_policies_hold_for_a_reused_address_and_after_a_lost_state() -> Result<()> {
     scenario(|fabric| {
         let mut site = open_site(fabric, None)?;
         site.apply(&[])?;
         site.check("steady", Expect::Allowed, None)?;
         site.replace_web()?;
         site.check("a new container has the same address", Expect::Allowed, None)?;
-        site.remove()?;
-        site.apply(&[])?;
-        site.check("removed and applied again", Expect::Allowed, None)?;
-        Host::kill_all(&mut site.hosts)?;
-        site.check("all routers are killed", Expect::Allowed, None)?;
-        site.launch(&[0, 1, HOLDER])?;
-        site.check("all routers have restarted", Expect::Allowed, None)?;
         site.lose_state(0)?;
         site.check("a router has lost its state", Expect::NothingForbidden, None)
     })

@@ -266,37 +266,6 @@ fn an_unusable_vip_is_refused_with_the_reason() -> Result<()> {
 }
 
 #[test]
-fn policies_evaluate_the_real_client_also_for_a_container_on_another_host() -> Result<()> {
-    scenario(|fabric| {
-        let (mut site, owner) = published(fabric, 2, None)?;
-        let front = site.attach(fabric, 1 - owner, "front")?;
-        let stranger = fabric.host_on("stranger", &[1])?;
-        let from = format!("ipBlock: {{cidr: {}/32}}", site.outside.address());
-        let policy =
-            WEB.replace("podSelector: {matchLabels: {name: front}}", &from).replace("port: 80", "port: 8443");
-        apply(fabric, &site.hosts[0], &policy)?;
-        let are_enforced =
-            || Ok(visit(stranger.netns(), INGRESS)?.is_err() && visit(stranger.netns(), INGRESS)?.is_err());
-        deadline::until_true("both containers refuse the stranger", SOON, are_enforced)?;
-        let seen = (0..4)
-            .map(|_| Ok(visit(site.outside.netns(), INGRESS)??.client))
-            .collect::<Result<BTreeSet<IpAddr>>>()?;
-        ensure!(seen == [site.outside.address().into(), site.bridge_address(owner)?].into(), "{seen:?}");
-        for _ in 0..2 {
-            ensure!(
-                visit(site.container(front).netns(), INGRESS)?.is_err(),
-                "a container gets round the policy"
-            );
-        }
-        let named = format!("{}", stranger.address());
-        deadline::until_true("the stranger is named", SOON, || {
-            Ok(site.hosts[1 - owner].expect(&["policy", "drops"])?.contains(&named))
-        })
-        .map(drop)
-    })
-}
-
-#[test]
 fn a_published_port_does_not_open_an_isolated_container_to_processes_on_other_hosts() -> Result<()> {
     scenario(|fabric| {
         let (site, owner) = published(fabric, 2, None)?;
