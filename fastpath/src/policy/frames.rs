@@ -14,7 +14,7 @@
 //! set own-6 { type ifname . ipv6_addr }
 //!
 //! chain forward {
-//!   type filter hook forward priority 0; policy accept;
+//!   type filter hook forward priority -200; policy accept;
 //!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
 //!   oifname "weft-*" ether type ip accept         uplinks, to which half of all frames go
 //!   ether type ip  oifname . ip daddr @own-4 accept
@@ -51,8 +51,8 @@ use super::{Isolated, icmp};
 use crate::drops::{Blame, with_counters};
 use crate::names::BridgeName;
 
-/// The `prerouting` chain's priority. The chain must run before `br_netfilter` (priority 0), which may divert packets
-/// from the bridge to the IP stack.
+/// The priority of both chains. They must run before `br_netfilter` (priority -1 or 0), which may divert packets from
+/// the bridge to the IP stack, and skips the remaining hooks of priority 0 when it returns them.
 const EARLY: i32 = -200;
 
 const PORTS: &str = "ports";
@@ -78,7 +78,7 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
         });
         table.sets.insert(ip.name("sources"), with_addresses(ip, sources));
     }
-    table.chains.insert("forward".to_owned(), Hook::Forward.filter(0, forward(bridge)));
+    table.chains.insert("forward".to_owned(), Hook::Forward.filter(EARLY, forward(bridge)));
     if others().next().is_some() {
         table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(EARLY, prerouting()));
     }

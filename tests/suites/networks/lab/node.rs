@@ -17,6 +17,8 @@ use crate::network::Network;
 use crate::scenario::{self, Block, Container, Datapath, Lan, Namespace, Runtime, Service, Version};
 
 const LIMIT: Duration = Duration::from_secs(20);
+/// Keeps polling from starving the routers.
+const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) struct Node<'a> {
     fabric: &'a Fabric,
@@ -175,7 +177,7 @@ impl<'a> Node<'a> {
     pub(super) fn wait_informed(&self, network: &Network) -> Result<()> {
         deadline::until_true(&format!("{} is up to date", self.host.name()), LIMIT, || {
             let Response::Status(status) = self.call(&Request::Status)? else { bail!("not a status") };
-            self.compare(&status, network).map(|()| true)
+            self.compare(&status, network).inspect_err(|_| deadline::pause(PAUSE)).map(|()| true)
         })
         .map(drop)
     }
@@ -201,6 +203,7 @@ impl<'a> Node<'a> {
     /// Waits until the kernel has what the router wants.
     pub(super) fn wait_reconciled(&self) -> Result<()> {
         deadline::until_true("the plan is empty", LIMIT, || {
+            deadline::pause(PAUSE);
             let plan = self.weft("doctor --plan")?;
             ensure!(plan.contains("nothing"), "{plan}");
             Ok(true)

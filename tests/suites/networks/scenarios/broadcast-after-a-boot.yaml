@@ -1,0 +1,9 @@
+# An isolated container gets no broadcast, in whichever order the hooks of the bridge were registered.
+settings: {salt: 1, datapath: Fastpath, secret: false, ipv6: true, routes: false}
+steps:
+- {Join: {id: 1, site: East, second_nic: false, exposed: true, forwards: false, docker: false}}
+- {Attach: {id: 2, host: 1, runtime: Attach, service: [Web, Default], published: false}}
+- {Attach: {id: 3, host: 1, runtime: Attach, service: [Job, Default], published: false}}
+- {Apply: {id: 4, namespace: Default, selects: Web, ingress: []}}
+- {Disrupt: [1, Reboot]}
+- Check
