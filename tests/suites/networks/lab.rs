@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::{Fabric, Founding, Netns};
+use weft_tests::{Fabric, Founding, Netns, deadline};
 
 use crate::flows::{Address, Local, PORTS, Party, VIP_PORT};
 use crate::network::Network;
@@ -217,8 +217,10 @@ impl<'a> Lab<'a> {
         Ok(())
     }
 
+    /// Repeats a refused command. On a busy machine, the hosts of another site may answer too late for a new VIP.
     fn administer(&self, command: &str) -> Result<()> {
-        self.nodes.values().next().context("no host")?.weft(command).map(drop)
+        let admin = self.nodes.values().next().context("no host")?;
+        deadline::until(command, node::LIMIT, || admin.weft(command).map(Some)).map(drop)
     }
 
     fn node(&mut self, id: Id) -> &mut Node<'a> {

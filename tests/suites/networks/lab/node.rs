@@ -16,7 +16,7 @@ use crate::flows::{PORTS, host_port};
 use crate::network::Network;
 use crate::scenario::{self, Block, Container, Datapath, Lan, Namespace, Runtime, Service, Version};
 
-const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const LIMIT: Duration = Duration::from_secs(20);
 /// Keeps polling from starving the routers.
 const PAUSE: Duration = Duration::from_millis(200);
 
