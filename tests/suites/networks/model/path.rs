@@ -97,7 +97,7 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         }
         Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
     } else {
-        let mut path = Path { is_masqueraded: true, ..from_host(network, host, flow.to)? };
+        let mut path = Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? };
         if network.announcements_of(lan).any(|announcement| !announcement.masquerade) {
             path.sources.push(own);
         }

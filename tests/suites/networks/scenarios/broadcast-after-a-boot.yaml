@@ -1,4 +1,4 @@
-# An isolated container gets no broadcast, in whichever order the hooks of the bridge were registered.
+# An isolated container gets no broadcast. The order of the bridge hooks differs on Linux 6.1, and can after a boot.
 settings: {salt: 1, datapath: Fastpath, secret: false, ipv6: true, routes: false}
 steps:
 - {Join: {id: 1, site: East, second_nic: false, exposed: true, forwards: false, docker: false}}
