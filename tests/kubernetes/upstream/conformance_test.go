@@ -1,12 +1,14 @@
 package upstream
 
 import (
+	"net/http"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/client-go/kubernetes/scheme"
+	"k8s.io/client-go/rest"
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	policy "sigs.k8s.io/network-policy-api/apis/v1beta1"
 	"sigs.k8s.io/network-policy-api/conformance/tests"
@@ -21,7 +23,9 @@ func TestConformance(t *testing.T) {
 	kinds := runtime.NewScheme()
 	require.NoError(t, scheme.AddToScheme(kinds))
 	require.NoError(t, policy.Install(kinds))
-	objects, err := client.New(settings, client.Options{Scheme: kinds})
+	settling := rest.CopyConfig(settings)
+	settling.Wrap(func(next http.RoundTripper) http.RoundTripper { return settlingTransport{next} })
+	objects, err := client.New(settling, client.Options{Scheme: kinds})
 	require.NoError(t, err)
 
 	conformance := suite.New(suite.Options{
@@ -35,4 +39,14 @@ func TestConformance(t *testing.T) {
 	for _, test := range tests.ConformanceTests {
 		runCase(t, test.ShortName, func(t *testing.T) { test.Run(t, conformance) })
 	}
+}
+
+// settlingTransport gives each change a second to reach the nodes, as cyclonus does. The suite itself relies on retries.
+type settlingTransport struct{ next http.RoundTripper }
+
+func (s settlingTransport) RoundTrip(request *http.Request) (*http.Response, error) {
+	if request.Method != http.MethodGet {
+		defer time.Sleep(time.Second)
+	}
+	return s.next.RoundTrip(request)
 }

@@ -49,11 +49,34 @@ func TestCyclonus(t *testing.T) {
 			cluster.timeouts.Clear()
 			result := interpreter.ExecuteTestCase(test)
 			require.NoError(t, result.Err)
+			for _, step := range result.Steps {
+				checkTries(t, step)
+			}
 			if !result.Passed(ignoreLoopback) {
 				printer.PrintTestCaseResult(result)
 				t.Fail()
 			}
 		})
+	}
+}
+
+// checkTries prints the retries of a step. They excuse a late answer, but no connection that was wrongly allowed.
+func checkTries(t *testing.T, step *connectivity.StepResult) {
+	for try, table := range step.KubeProbes {
+		if try > 0 {
+			fmt.Println("retried:", t.Name())
+		}
+		for _, pair := range table.Wrapped.Keys() {
+			if ignoreLoopback && pair.From == pair.To {
+				continue
+			}
+			expected := step.SimulatedProbe.Get(pair.From, pair.To).JobResults
+			for port, found := range table.Get(pair.From, pair.To).JobResults {
+				if found.Combined == probe.ConnectivityAllowed && expected[port].Combined != probe.ConnectivityAllowed {
+					t.Errorf("try %d wrongly allowed %s to %s on %s", try+1, pair.From, pair.To, port)
+				}
+			}
+		}
 	}
 }
 
