@@ -388,6 +388,9 @@ pub(super) struct CniInstall {
     /// Keep running until SIGTERM or SIGINT, for use in a DaemonSet
     #[arg(long)]
     pub stay: bool,
+    /// With --stay: install not at once, but whenever this file appears
+    #[arg(long, value_name = "PATH", requires = "stay")]
+    pub when: Option<PathBuf>,
     /// With --stay: bridge to keep in firewalld's trusted zone
     #[arg(long, value_name = "NAME", env = "WEFT_BRIDGE", default_value = "weft")]
     pub bridge: InterfaceName,

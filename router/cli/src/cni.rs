@@ -15,6 +15,9 @@ use std::{
     os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     process,
+    sync::mpsc,
+    thread,
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -39,22 +42,38 @@ const USUAL_BIN_DIR: &str = "opt/cni/bin";
 const DEBIAN_BIN_DIR: &str = "usr/lib/cni";
 /// Maximum size of a configuration file that is read, in bytes.
 const CONFIGURATION_LIMIT: u64 = 1 << 20;
+/// How often the file of `--when` is looked for.
+const WHEN_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(context: &mut Context<'_>, command: CniCommand) -> Result<ExitCode, CliError> {
-    let (lines, stay) = match command {
-        CniCommand::Install(arguments) => {
-            (install(&arguments, &context.socket)?, arguments.stay.then_some(arguments.bridge))
-        }
-        CniCommand::Uninstall(dirs) => (uninstall(&dirs, &context.socket)?, None),
+    let lines = match command {
+        CniCommand::Install(arguments) if arguments.stay => return stay(context, &arguments),
+        CniCommand::Install(arguments) => install(&arguments, &context.socket)?,
+        CniCommand::Uninstall(dirs) => uninstall(&dirs, &context.socket)?,
     };
-    let code = context.show(Response::Done(lines))?;
-    if let Some(bridge) = stay {
-        // Configure firewalld from the installer container rather than the router. Access to the host's D-Bus is
-        // equivalent to root, and the router is exposed to the network.
-        firewalld::keep_trusted(bridge.to_string()).context("cannot start the firewalld thread")?;
-        signals::wait().context("cannot keep running")?;
+    context.show(Response::Done(lines))
+}
+
+/// Runs the DaemonSet's installer. The configuration makes the node Ready, so `--when` holds it back for the router.
+fn stay(context: &mut Context<'_>, arguments: &CniInstall) -> Result<ExitCode, CliError> {
+    // Configure firewalld from the installer container rather than the router. Access to the host's D-Bus is
+    // equivalent to root, and the router is exposed to the network.
+    firewalld::keep_trusted(arguments.bridge.to_string()).context("cannot start the firewalld thread")?;
+    let (end, ended) = mpsc::channel();
+    thread::Builder::new().spawn(move || end.send(signals::wait())).context("cannot wait for signals")?;
+    let mut was_due = false;
+    loop {
+        let is_due = arguments.when.as_deref().is_none_or(Path::exists);
+        if is_due && !was_due {
+            let lines = install(arguments, &context.socket)?;
+            context.show(Response::Done(lines))?;
+        }
+        was_due = is_due;
+        if let Ok(result) = ended.recv_timeout(WHEN_INTERVAL) {
+            result.context("cannot keep running")?;
+            return Ok(ExitCode::Done);
+        }
     }
-    Ok(code)
 }
 
 fn install(arguments: &CniInstall, socket: &Path) -> anyhow::Result<Vec<String>> {

@@ -17,7 +17,13 @@ impl Bench {
         fs::write(&from, "program").unwrap();
         let dirs = CniDirs { bin_dir: dir.path().join("opt/bin"), conf_dir: dir.path().join("etc/net.d") };
         Self {
-            install: CniInstall { from: Some(from), dirs, stay: false, bridge: "weft".parse().unwrap() },
+            install: CniInstall {
+                from: Some(from),
+                dirs,
+                stay: false,
+                when: None,
+                bridge: "weft".parse().unwrap(),
+            },
             dir,
         }
     }
