@@ -49,6 +49,7 @@ use crate::reconcile::io::host::{self, Listening};
 use crate::reconcile::io::reconciler::{self, Answer, Job};
 use crate::reconcile::io::taken_ports::TakenPorts;
 use crate::reconcile::{DesiredKernel, Inspection, KernelReport, KernelStatus, Remotes};
+use crate::status::counters;
 use crate::status::io::journal;
 use crate::store::io as store;
 use crate::store::io::{Loaded, Store, Writer, protection};
@@ -470,6 +471,7 @@ impl Daemon {
         if let Ok(Response::Metrics(metrics)) = &mut result {
             metrics.cni = self.callers.cni_times();
             metrics.detached = self.detached.list();
+            metrics.counters.extend(settings::crashes().map(counters::crashes));
         }
         self.callers.answer(call, result);
     }

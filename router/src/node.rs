@@ -86,7 +86,8 @@ impl Node {
     #[must_use]
     pub fn new(config: NodeConfig, mut state: State, now: Instant) -> Self {
         let settings = Arc::new(config.settings());
-        let observed = Observations::new(state.launch.incarnation);
+        let mut observed = Observations::new(state.launch.incarnation);
+        observed.kube_updated = config.policies.awaits_kubernetes.then_some(now);
         let peers = PeersConfig {
             mesh: MeshConfig {
                 cluster_entries: std::mem::take(&mut state.cluster_entries),

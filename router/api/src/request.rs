@@ -314,9 +314,9 @@ pub enum Request {
         /// Whether to reset even if no peer can inherit the addresses.
         force: bool,
     },
-    /// The router's own call for `/healthz` and `/readyz`, which no socket carries. Answered with `Response::Done`, with
+    /// The cheap check behind `/healthz`, `/readyz` and the probe of the DaemonSet. Answered with `Response::Done`, with
     /// a line that gives the reason if the router is not ready.
-    #[serde(skip)]
+    #[serde(deserialize_with = "no_fields")]
     Health,
 }
 

@@ -185,8 +185,10 @@ impl Host {
 /// Says how to start the router of this host. It never suggests a bare `weft launch`, which may lack settings.
 pub(super) fn start_advice() -> Remedy {
     let is_set_up = |key| Host::read(None).is_ok_and(|host| host.setting(key).is_some());
-    if std::env::var_os("WEFT_POD_NAME").is_some() {
-        Remedy::new("the kubelet starts it again; `kubectl logs` of this pod shows why it does not answer")
+    if let (Ok(namespace), Ok(pod)) = (std::env::var("WEFT_POD_NAMESPACE"), std::env::var("WEFT_POD_NAME")) {
+        Remedy::new(format!(
+            "`kubectl -n {namespace} logs {pod} -c kube` shows why it has never started, and `-c weft` why it has ended"
+        ))
     } else if systemd::is_running() && systemd::has_unit("weft") && is_set_up("secret-file") {
         Remedy::new("start it").with(Command::local(["systemctl", "start", "weft"]))
     } else if is_set_up("cluster-id") || is_set_up("secret-file") {

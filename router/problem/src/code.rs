@@ -119,6 +119,8 @@ codes! {
     SettingMismatch = "setting-mismatch" [],
     /// The path to another router drops packets of the size that VXLAN or QUIC needs.
     PathTooSmall = "path-too-small" [],
+    /// Several Kubernetes nodes have the same `InternalIP`, so their routers cannot dial each other there.
+    NodeAddressShared = "node-address-shared" [],
     /// No router answers at an address that this router was told to dial, and no known peer has that address.
     TargetUnreachable = "target-unreachable" [commands],
     /// No router of another site is reachable. They probably still run, behind a failed link.
@@ -172,6 +174,8 @@ codes! {
     PolicyNearLimit = "policy-near-limit" [],
     /// The kernel has rejected the rules for the network policies.
     PoliciesRejected = "policies-rejected" [],
+    /// The node's view of the Kubernetes API is more than 45 seconds old. It keeps the last known policies and VIPs.
+    KubernetesStale = "kubernetes-stale" [],
     /// A host may not enforce the current network policies, because it is cut off or cannot apply them.
     PoliciesStale = "policies-stale" [],
     /// An isolated container has another interface, on which its policies are not enforced.

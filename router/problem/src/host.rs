@@ -87,6 +87,16 @@ impl Host {
         }
     }
 
+    /// Says where the log of `weft-kube` is.
+    pub fn kube_log(&self) -> String {
+        match &self.installation {
+            Installation::Service | Installation::Manual { .. } => "the log of weft-kube".to_owned(),
+            Installation::DaemonSet { namespace, pod } => {
+                format!("`kubectl -n {namespace} logs {pod} -c kube`")
+            }
+        }
+    }
+
     /// Says where the router's log is.
     pub fn log(&self) -> String {
         match &self.installation {

@@ -120,6 +120,11 @@ pub(super) fn installation(config: &Config) -> Installation {
     Installation::Manual { pid, socket: (socket != weft_api::DEFAULT_SOCKET).then_some(socket) }
 }
 
+/// Returns how many routers have crashed in this container; `None` unless `weft-kube launch` supervises them.
+pub(super) fn crashes() -> Option<u64> {
+    std::env::var("WEFT_POD_CRASHES").ok()?.parse().ok()
+}
+
 fn suites(cipher: Cipher) -> Suites {
     match cipher {
         Cipher::Auto => dataplane::accepted_suites(),

@@ -391,6 +391,9 @@ impl Calls<'_> {
         if self.local.policies.update_cluster(policies, update)? {
             self.durability.change();
         }
+        if let Some(updated) = &mut self.observed.kube_updated {
+            *updated = self.now;
+        }
         Ok(if policies.is_some() {
             Success::Applied(Pending::Policies(done()))
         } else {

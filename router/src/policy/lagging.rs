@@ -1,4 +1,5 @@
-//! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in their records.
+//! Finds the hosts whose kernels do not enforce this router's applied policies, by the hashes in their records,
+//! and those that may have missed policies of Kubernetes.
 
 use std::net::IpAddr;
 
@@ -6,6 +7,7 @@ use weft_api::{Code, PolicyVerdict, Problem};
 use weft_gossip::PeerName;
 
 use super::entries::{PolicyHash, PolicyState};
+use crate::peers::entries::HostProblems;
 use crate::peers::network::Network;
 
 /// The most hosts that a message names. `weft status -o json` lists all.
@@ -29,7 +31,10 @@ impl Lagging {
         let mesh = &network.mesh;
         let records = [mesh.own_record()].into_iter().chain(mesh.records());
         let behind = records.filter(|record| {
-            PolicyState::of(record).enforced != Some(hash) && !network.is_other_cluster(record.name)
+            let is_stale =
+                HostProblems::of(record).iter().any(|problem| problem.code == Code::KubernetesStale.as_str());
+            (is_stale || PolicyState::of(record).enforced != Some(hash))
+                && !network.is_other_cluster(record.name)
         });
         let mut hosts: Vec<Host> = behind
             .map(|record| Host {

@@ -35,6 +35,8 @@ pub(crate) struct Observations {
     pub(crate) kube_problems: Vec<weft_api::Problem>,
     /// The networks that may hold the cluster IPs of services; `None` until `weft-kube` has sent them.
     pub(crate) service_ranges: Option<Vec<ipnet::IpNet>>,
+    /// When `weft-kube` last sent an update of the policies, or else the start; `None` unless the router is managed.
+    pub(crate) kube_updated: Option<Instant>,
     /// The Kubernetes annotations that `weft-kube` cannot parse.
     pub(crate) annotation_problems: Vec<weft_api::Problem>,
     /// The configuration in force, as text for `weft report`.
@@ -105,9 +107,19 @@ pub(super) fn container_drops(container: &str, reason: DropReason, count: u64) -
     counter("container_dropped_frames", help, &labels, count)
 }
 
+pub(crate) fn crashes(count: u64) -> Counter {
+    let help = "Crashes of the router since its container started; exported only in the DaemonSet";
+    counter("router_crashes", help, &[], count)
+}
+
 /// Returns an example of each counter that is exported only after its first event, for the reference.
-pub(crate) fn on_demand() -> [Counter; 3] {
-    [rejected("", 0), container_drops("", DropReason::Unknown, 0), crate::policy::Denials::counter("", "", 0)]
+pub(crate) fn on_demand() -> [Counter; 4] {
+    [
+        crashes(0),
+        rejected("", 0),
+        container_drops("", DropReason::Unknown, 0),
+        crate::policy::Denials::counter("", "", 0),
+    ]
 }
 
 /// Returns the number of duplicate addresses, by settlement.

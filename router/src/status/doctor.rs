@@ -2,6 +2,8 @@
 //!
 //! Every line that reports a problem says what to do about it.
 
+use std::time::Duration;
+
 use nix::errno::Errno;
 use weft_api::{Code, Diagnosis, Finding};
 use weft_fastpath::Component;
@@ -14,6 +16,9 @@ use crate::peers::Electorate;
 use crate::peers::datapath::Peer;
 use crate::peers::network;
 use crate::reconcile::KernelStatus;
+
+/// How long `weft-kube` may send no update. It sends one at least every ten seconds.
+const KUBE_SILENCE: Duration = Duration::from_secs(45);
 
 impl Overview<'_> {
     /// Returns the health checks, and a warning that `weft status` omits because Docker's own config may refute it.
@@ -65,6 +70,7 @@ impl Overview<'_> {
         lines.extend(self.container_drops().problems(&self.settings.host, self.now).map(Finding::from));
         lines.extend(self.updates.status().into_iter().flat_map(KernelStatus::lines));
         lines.extend(self.observed.kube_problems.iter().cloned().map(Finding::from));
+        lines.extend(self.silent_kube_line());
         lines.extend(self.network.own_admission_problem(self.now).map(Finding::from));
         lines.extend(network::doctor::congestion_problem(self.network, self.now).map(Finding::from));
         lines.extend(self.vips.host_findings(&self.vip_context()));
@@ -84,6 +90,25 @@ impl Overview<'_> {
             return vec![self.network.clone_problem().into()];
         }
         [self.bridge_line()].into_iter().chain(self.state_line()).collect()
+    }
+
+    /// Reports a `weft-kube` that sends no updates, unless it has said why.
+    fn silent_kube_line(&self) -> Option<Finding> {
+        let age = self.now.saturating_duration_since(self.observed.kube_updated?);
+        let is_explained =
+            self.observed.kube_problems.iter().any(|problem| problem.code == Code::KubernetesStale);
+        (age > KUBE_SILENCE && !is_explained).then(|| {
+            Finding::error(
+                Code::KubernetesStale,
+                "weft-kube",
+                format!(
+                    "weft-kube has sent no update for {} s, so this node enforces its last known network policies, \
+                     and new pods wait",
+                    age.as_secs()
+                ),
+                format!("see {}; if that shows no cause, delete Weft's pod on this node", self.settings.host.kube_log()),
+            )
+        })
     }
 
     fn state_line(&self) -> Option<Finding> {

@@ -97,3 +97,17 @@ fn a_restarted_router_has_the_same_rules_and_refuses_a_partial_update() {
     let outputs = shop.set_pod(9, shop.front);
     assert!(matches!(&outputs[..], [Output::Reply(_, Err(error))] if error.code == ErrorCode::NotNow));
 }
+
+#[test]
+fn a_silent_weft_kube_is_an_error_and_its_policies_stay() {
+    let mut shop = Shop::new();
+    shop.bench.node.observed.kube_updated = Some(shop.bench.now);
+    shop.set_pod(1, shop.other);
+    shop.bench.now += Duration::from_secs(46);
+    assert!(shop.bench.assert_problem(Code::KubernetesStale).message.contains("no update for 46 s"));
+    assert_eq!(shop.bench.evaluate("shop/1", "shop/web", "80").unwrap(), "denied by shop/web (ingress)");
+
+    shop.set_pod(1, shop.other);
+    let problems = shop.bench.node.metrics(shop.bench.now).status.problems;
+    assert!(problems.iter().all(|problem| problem.code != Code::KubernetesStale));
+}
