@@ -26,7 +26,7 @@ pub enum Action {
     SaveSettings(String),
     /// Persist the names of the peers that run or ran on nodes of this cluster.
     SaveMembers(BTreeSet<String>),
-    /// Stop the router, so that the kubelet restarts it with the saved settings.
+    /// Stop the router, so that it starts again with the saved settings.
     RestartRouter,
     /// Replace the addresses that the router dials.
     SetTargets(Vec<String>),

@@ -25,3 +25,4 @@ pub mod pods;
 pub mod policies;
 pub mod range;
 pub mod services;
+pub mod trial;

@@ -14,18 +14,19 @@
 //!  service CIDR, kube-proxy, routes ──► the pod range of a new cluster; later, router: conflicts with that range
 //! ```
 //!
-//! `weft-kube run` saves the router's node-specific settings and then runs the controller. `weft-kube launch` execs the
-//! router as soon as the settings exist, so it only waits on the first start. `weft-kube leave` removes what both have
+//! `weft-kube run` saves the router's node-specific settings and then runs the controller. `weft-kube launch`
+//! supervises the router (`io/supervisor.rs`), and `weft-kube ready` asks it. `weft-kube leave` removes what they have
 //! written. The router itself never needs the API server.
 
 mod io;
 
+use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -41,8 +42,11 @@ use io::api_server::ApiServer;
 use io::cluster::{self, ClusterController};
 use io::error_log::ErrorLog;
 use io::files::{self, Files};
+use io::launcher::Launcher;
+use io::pod_directory::PodDirectory;
 use io::range::RangeController;
-use io::router::Router;
+use io::router::{Router, Source};
+use io::supervisor::Supervisor;
 
 /// Retry interval while the API server does not respond.
 const RETRY: Duration = Duration::from_secs(1);
@@ -67,6 +71,9 @@ struct Args {
     /// Directory for state that survives a restart
     #[arg(long, default_value = "/var/lib/weft/kube")]
     state_dir: PathBuf,
+    /// Directory that only the containers of this pod share; without it, pods cannot hand a node over
+    #[arg(long, env = "WEFT_POD_DIR")]
+    pod_dir: Option<PathBuf>,
     /// The port that all routers listen on
     #[arg(long, env = "WEFT_PORT", default_value = "6783")]
     port: u16,
@@ -101,8 +108,10 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start the router, with the settings that 'run' saves
+    /// Take over the node and keep its router running, with the settings that 'run' saves
     Launch,
+    /// Exit with 0 if this pod is ready, or print why it is not
+    Ready,
     /// Run the controller until SIGTERM
     Run,
     /// Remove Weft's annotation and condition from the Node object, and delete directories on this host
@@ -117,6 +126,9 @@ enum Command {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if matches!(args.command, Command::Ready) {
+        return ready(args.pod_dir.map(PodDirectory));
+    }
     // Silence the kube client, which would log every failed attempt during a long API server outage.
     let filter = |level: &str| format!("{level},kube_client=off,kube_runtime=off").parse::<Targets>();
     let filter = filter(&args.log).or_else(|_| filter("info")).unwrap_or_default();
@@ -133,14 +145,25 @@ fn main() -> ExitCode {
     }
 }
 
+/// Runs the readiness probe. Its output has no time, so that Kubernetes counts equal events as one.
+fn ready(pod: Option<PodDirectory>) -> ExitCode {
+    let pod = pod.context("the pod directory is required: set --pod-dir or WEFT_POD_DIR");
+    let Err(error) = pod.and_then(|pod| io::probe::ask(&pod.probe_socket())) else {
+        return ExitCode::SUCCESS;
+    };
+    let _ = write!(std::io::stderr(), "{error:#}");
+    ExitCode::FAILURE
+}
+
 async fn run(args: Args) -> Result<()> {
     if matches!(args.command, Command::Wait) {
         signal(SignalKind::terminate())?.recv().await;
         return Ok(());
     }
     let files = Files::new(args.state_dir);
+    let pod = args.pod_dir.map(PodDirectory);
     if matches!(args.command, Command::Launch) {
-        return launch(&files, args.range).await;
+        return launch(Launcher { files, range: args.range }, pod, args.socket).await;
     }
     let node = args.node.context("the node name is required: set --node or NODE_NAME")?;
     let settings = Settings {
@@ -166,9 +189,9 @@ async fn run(args: Args) -> Result<()> {
             let is_ours = watch::Sender::new(false);
             let controller =
                 Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
-            let router = Router::new(args.socket);
+            let router = Router::new(pod.as_ref().map_or(args.socket, PodDirectory::router_socket));
             let policies =
-                io::policies::serve(api.client(), node.clone(), router.clone(), is_ours.subscribe());
+                io::policies::serve(api.client(), node.clone(), router.clone(), pod, is_ours.subscribe());
             let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
             let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
             let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
@@ -195,30 +218,21 @@ async fn run(args: Args) -> Result<()> {
             api.unmark_node(&node).await?;
             remove.iter().try_for_each(|directory| files::remove(directory))
         }
-        Command::Launch | Command::Wait => Ok(()),
+        Command::Launch | Command::Ready | Command::Wait => Ok(()),
     }
 }
 
-/// Waits for the saved settings, then replaces this process with the router.
-async fn launch(files: &Files, range: Option<String>) -> Result<()> {
+/// Supervises the router. In a pod without a directory, the kubelet does, and this process becomes the router.
+async fn launch(launcher: Launcher, pod: Option<PodDirectory>, socket: PathBuf) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
+    if let Some(pod) = pod {
+        return Supervisor::new(launcher, pod, socket, terminated)?.run().await;
+    }
     tokio::select! {
-        saved = files.saved() => saved?,
+        saved = launcher.files.saved() => saved?,
         _ = terminated.recv() => return Ok(()),
     }
-    let weft = weft_api::sibling_program("weft")?;
-    let mut command = std::process::Command::new(&weft);
-    command.args(["launch", "--managed", "--config"]).arg(files.settings_path());
-    let range = range.map_or_else(|| files.range(), Ok)?;
-    // Without IPAM there is no ring to found, and no address that two clusters could both allocate.
-    let id = files.cluster_id()?;
-    if !id.is_empty() && range != "none" {
-        command.env("WEFT_CLUSTER_ID", id);
-    }
-    if !range.is_empty() {
-        command.env("WEFT_RANGE", range);
-    }
-    Err(command.exec()).with_context(|| format!("cannot start {}", weft.display()))
+    Err(launcher.command()?.exec()).context("cannot start the router")
 }
 
 /// Saves the settings for the router's first start.
@@ -288,25 +302,28 @@ impl Shell {
     }
 
     async fn reconcile(&mut self, nodes: &Nodes) -> Result<()> {
+        ensure!(self.router.exists(), "waiting for the router of this pod");
         let status = self.router.status().await?;
         let (affiliation, step) = self.cluster.check(nodes, &status).await;
         let is_ours = affiliation == Affiliation::Ours;
         self.is_ours.send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
+        let is_reachable = |name: &str| status.peers.iter().any(|peer| peer.reachable && peer.name == name);
+        let mut problems = Vec::from_iter(self.settings.shared_address(&self.node, nodes, is_reachable));
+        if affiliation == Affiliation::Other && step.is_none() {
+            problems.extend(self.cluster.problem(&status));
+        }
+        self.router.report(Source::Nodes, problems).await;
         for action in self.controller.decide(nodes, &status, affiliation, Instant::now().into_std()) {
             if let Err(error) = self.apply(action.clone()).await {
                 self.controller.failed(&action);
                 return Err(error);
             }
         }
-        match step {
-            Some(step) => {
-                if step == Step::Reset {
-                    self.replace_settings(nodes).await?;
-                }
-                self.cluster.apply(step, &self.router, &status).await?;
+        if let Some(step) = step {
+            if step == Step::Reset {
+                self.replace_settings(nodes).await?;
             }
-            None if affiliation == Affiliation::Other => self.cluster.report(&self.router, &status).await?,
-            None => {}
+            self.cluster.apply(step, &self.router, &status).await?;
         }
         self.error_log.clear();
         Ok(())

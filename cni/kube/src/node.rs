@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
+use weft_api::{Code, Problem};
 
 /// The annotation with the name of the peer that runs on a node.
 pub const PEER_ANNOTATION: &str = "weft.dev/peer";
@@ -97,6 +98,30 @@ impl Settings {
         nodes.filter_map(|(_, node)| target(node)).chain(others.cloned()).collect()
     }
 
+    /// Reports the nodes of its site that have the same `InternalIP` as the node `name`. `is_reachable` takes a peer name.
+    pub fn shared_address(
+        &self,
+        name: &str,
+        nodes: &Nodes,
+        is_reachable: impl Fn(&str) -> bool,
+    ) -> Option<Problem> {
+        let here = nodes.get(name)?;
+        let address = here.internal?;
+        let others = nodes.iter().filter(|(other, node)| {
+            *other != name && node.internal == here.internal && self.site(node) == self.site(here)
+        });
+        let others: Vec<_> = others.collect();
+        let (first, _) = others.first()?;
+        let text = format!(
+            "{} nodes, such as {name} and {first}, have the InternalIP {address}, so this router dials itself instead of them",
+            others.len() + 1
+        );
+        let remedy = "start each kubelet with a `--node-ip` at which the other nodes reach it; delete a Node whose machine is gone";
+        let reaches_all = others.iter().all(|(_, node)| node.peer.as_deref().is_some_and(&is_reachable));
+        let problem = if reaches_all { Problem::warning } else { Problem::error };
+        Some(problem(Code::NodeAddressShared, address, text, remedy))
+    }
+
     /// Renders the node-specific config file for `weft launch`.
     pub fn file(&self, name: &str, here: &Node, nodes: &Nodes) -> String {
         // Strings and arrays have the same syntax in JSON and TOML.
@@ -112,6 +137,25 @@ mod tests {
     fn node(last: u8, site: &str, gateway: bool) -> Node {
         let internal = Some(IpAddr::from([10, 0, 0, last]));
         Node { internal, site: Some(site.into()), gateway, ..Node::default() }
+    }
+
+    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
+        assert_eq!(json!(found)["code"], code.as_str());
+        found.unwrap()
+    }
+
+    #[test]
+    fn nodes_of_a_site_with_one_address_are_reported() {
+        let settings = Settings { port: 6783, site: "paris".to_owned(), others: Vec::new() };
+        let twin = Node { peer: Some("pb".to_owned()), ..node(1, "paris", false) };
+        let nodes = [("a", node(1, "paris", false)), ("b", twin), ("c", node(1, "tokyo", false))];
+        let nodes = Nodes::from(nodes.map(|(name, node)| (name.to_owned(), node)));
+        let problem =
+            assert_problem(settings.shared_address("a", &nodes, |_| false), Code::NodeAddressShared);
+        assert!(problem.is_error());
+        assert!(problem.message.starts_with("2 nodes, such as a and b, have the InternalIP 10.0.0.1"));
+        assert!(!settings.shared_address("a", &nodes, |peer| peer == "pb").unwrap().is_error());
+        assert_eq!(settings.shared_address("c", &nodes, |_| false), None);
     }
 
     #[test]

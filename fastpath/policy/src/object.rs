@@ -72,7 +72,7 @@ pub struct Object {
 pub enum Kind {
     /// `networking.k8s.io/v1`.
     NetworkPolicy,
-    /// `policy.networking.k8s.io/v1alpha2`.
+    /// `policy.networking.k8s.io/v1beta1` or `v1alpha2`.
     ClusterNetworkPolicy,
 }
 

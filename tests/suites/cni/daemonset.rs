@@ -100,7 +100,7 @@ fn node<'a>(containerd: &'a Containerd, host: &Host, peer: &Host) -> Result<Node
 }
 
 impl Node<'_> {
-    /// Runs the check of the manifest's probes.
+    /// Requests a path on the metrics port.
     fn probe(&self, host: &Host, path: &str) -> Result<String> {
         host.netns().run(|| {
             let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, 6782))?;

@@ -6,6 +6,7 @@ mod containerd;
 mod daemonset;
 mod dual_stack;
 mod faults;
+mod handover;
 mod hostile;
 mod install;
 mod policies;

@@ -124,7 +124,7 @@ impl ApiServer {
 
     /// Returns a watch cache of all nodes.
     pub(crate) fn watch(&self) -> WatchCache<NodeObject, Node> {
-        WatchCache::new(self.0.clone(), node)
+        WatchCache::new(&self.client(), &ApiResource::erase::<k8s_openapi::api::core::v1::Node>(&()), node)
     }
 
     /// The underlying client, for other resource kinds.

@@ -8,7 +8,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 use tokio::time::Instant;
-use weft_api::{Request, Status};
+use weft_api::{Problem, Request, Status};
 use weft_kube::cluster::{Affiliation, CONFIG_MAP, NewId, Record, Rules, Step};
 use weft_kube::node::Nodes;
 
@@ -114,14 +114,11 @@ impl ClusterController {
         Ok(())
     }
 
-    /// Says in the log and in the router's status why this node takes no pods.
-    pub(crate) async fn report(&mut self, router: &Router, status: &Status) -> Result<()> {
-        let problems = Vec::from_iter(self.record.iter().map(|record| self.rules.problem(record, status)));
-        for problem in &problems {
-            self.error_log.log(format!("{}: {}", problem.message, problem.remedy));
-        }
-        router.call(Request::SetProblems { problems }).await?;
-        Ok(())
+    /// Logs and returns why a node of another cluster takes no pods.
+    pub(crate) fn problem(&mut self, status: &Status) -> Option<Problem> {
+        let problem = self.rules.problem(self.record.as_ref()?, status);
+        self.error_log.log(format!("{}: {}", problem.message, problem.remedy));
+        Some(problem)
     }
 
     /// Reads the record, and saves its ID for the router's next start.

@@ -16,6 +16,9 @@ const MEMBERS: &str = "members";
 /// Polling interval while waiting for the first config file.
 const INTERVAL: Duration = Duration::from_millis(50);
 
+/// The names and contents of the files that depend on a pod's settings.
+pub(crate) struct Snapshot([(&'static str, String); 2]);
+
 /// The state directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Files(PathBuf);
@@ -37,6 +40,11 @@ impl Files {
 
     /// Waits until the config file exists.
     pub(crate) async fn saved(&self) -> Result<()> {
+        if self.settings()?.is_empty() {
+            tracing::info!(
+                "waiting for the first settings; if this lasts, see the log of the container `kube`"
+            );
+        }
         while self.settings()?.is_empty() {
             tokio::time::sleep(INTERVAL).await;
         }
@@ -72,6 +80,14 @@ impl Files {
 
     pub(crate) fn save_members(&self, members: &BTreeSet<String>) -> Result<()> {
         self.write(MEMBERS, &members.iter().flat_map(|member| [member.as_str(), "\n"]).collect::<String>())
+    }
+
+    pub(crate) fn snapshot(&self) -> Result<Snapshot> {
+        Ok(Snapshot([(SETTINGS, self.settings()?), (RANGE, self.range()?)]))
+    }
+
+    pub(crate) fn restore(&self, snapshot: &Snapshot) -> Result<()> {
+        snapshot.0.iter().try_for_each(|(name, text)| self.write(name, text))
     }
 
     /// Replaces a file atomically, because the router may read it at any time.

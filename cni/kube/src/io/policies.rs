@@ -11,15 +11,14 @@ use anyhow::Result;
 use futures_util::future::try_join3;
 use k8s_openapi::api::core::v1::{self, Node};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::{ApiResource, GroupVersionKind, ListParams, Object as ApiObject};
+use kube::api::{ApiResource, ListParams, Object as ApiObject};
 use kube::runtime::watcher;
-use kube::{Api, Client, Resource, ResourceExt as _};
+use kube::{Api, Client, ResourceExt as _};
 use serde::de::IgnoredAny;
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use weft_api::{ApiError, ErrorCode, PodAddresses, Request};
+use weft_api::{ApiError, ErrorCode, PodAddresses, Problem, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::egress;
 use weft_kube::node::PEER_ANNOTATION;
@@ -28,22 +27,25 @@ use weft_kube::policies::{CachedNode, Cluster, Updates};
 use weft_policy::{Kind, Object, labels};
 
 use super::api_server::{self, NodeObject, with_timeout};
+use super::cluster_policies::{self, PolicyObject};
 use super::error_log::ErrorLog;
+use super::pod_directory::PodDirectory;
 use super::pod_object::PodObject;
-use super::router::Router;
-use super::watch_cache::{WatchCache, is_missing};
+use super::router::{Router, Source};
+use super::watch_cache::{REPORT_INTERVAL, WatchCache};
 
 /// Changes within this time are coalesced into one push.
 const DEBOUNCE: Duration = Duration::from_millis(20);
 /// Retry interval after a failed request.
 const RETRY: Duration = Duration::from_secs(2);
+/// How often a pod without a router looks for one.
+const ROUTER_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval of empty updates. A router that has restarted refuses one, and then gets everything.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the router gets the fixed addresses of the pods on other nodes, which keep reservations from expiring.
 const RESERVATION_INTERVAL: Duration = Duration::from_secs(50);
 
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
-type PolicyObject = ApiObject<Value, IgnoredAny>;
 
 /// The watch caches of all resource kinds that policies depend on.
 struct Caches {
@@ -59,12 +61,14 @@ pub(crate) async fn serve(
     client: Client,
     node: String,
     router: Router,
+    pod: Option<PodDirectory>,
     mut is_ours: watch::Receiver<bool>,
 ) -> Infallible {
     let mut known = Caches::watch(&client, node);
     let mut confirmations = Confirmations::default();
     let mut reads = JoinSet::<(String, Result<Snapshot>)>::new();
     let mut pusher = Pusher::new(router);
+    let mut report_at = Instant::now();
     loop {
         tokio::select! {
             changed = known.changed(&mut pusher.updates) => match changed {
@@ -78,9 +82,16 @@ pub(crate) async fn serve(
                 let confirmed = confirmations.handle_read(&namespace, read.ok().as_ref(), &known.snapshot(&namespace));
                 pusher.push_within(if confirmed { Duration::ZERO } else { RETRY });
             }
+            () = sleep_until(report_at) => {
+                pusher.router.report(Source::Policies, known.problem()).await;
+                report_at = Instant::now() + REPORT_INTERVAL;
+            }
             () = sleep_until(pusher.next) => {
                 pusher.next = Instant::now() + HEARTBEAT_INTERVAL;
                 let Some(cluster) = known.cluster() else { continue };
+                if let Some(Err(error)) = pod.as_ref().map(PodDirectory::mark_synced) {
+                    pusher.error_log.log(format!("{error:#}"));
+                }
                 let pods = if *is_ours.borrow() { local_pods(&pusher.updates, &cluster) } else { Vec::new() };
                 for namespace in confirmations.handle_pods(&pods) {
                     let client = client.clone();
@@ -114,10 +125,13 @@ impl Pusher {
 
     /// Sends what has changed. After a failure, the next push sends everything.
     async fn push(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) {
+        if !self.router.exists() {
+            self.start_over();
+            return self.push_within(ROUTER_INTERVAL);
+        }
         let has_failed_before = self.addresses.is_none();
         let Err(error) = self.send(cluster, confirmed).await else { return self.error_log.clear() };
-        self.updates.start_over();
-        self.addresses = None;
+        self.start_over();
         if error.code == ErrorCode::NotNow && !has_failed_before {
             // The router has restarted, and a new pod may be waiting.
             self.push_within(Duration::ZERO);
@@ -125,6 +139,11 @@ impl Pusher {
             self.push_within(RETRY);
             self.error_log.log(format!("network policies: {error}"));
         }
+    }
+
+    fn start_over(&mut self) {
+        self.updates.start_over();
+        self.addresses = None;
     }
 
     async fn send(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) -> Result<(), ApiError> {
@@ -183,33 +202,36 @@ fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {
     updates.local_pods(cluster).filter_map(local).collect()
 }
 
-/// The API for one resource kind across all namespaces.
-fn all<K: Resource<DynamicType = ApiResource>>(client: &Client, kind: &ApiResource) -> Api<K> {
-    Api::all_with(client.clone(), kind)
-}
-
-/// The `ClusterNetworkPolicy` resource, which exists only if its CRD is installed.
-fn cluster_network_policy() -> ApiResource {
-    let kind = GroupVersionKind::gvk("policy.networking.k8s.io", "v1alpha2", "ClusterNetworkPolicy");
-    ApiResource::from_gvk_with_plural(&kind, "clusternetworkpolicies")
-}
-
 impl Caches {
     /// Starts the five watches. `node` is the name of our node.
     fn watch(client: &Client, node: String) -> Self {
-        let policies = all(client, &ApiResource::erase::<NetworkPolicy>(&()));
-        let cluster = all(client, &cluster_network_policy());
         Self {
-            pods: WatchCache::new(Api::all(client.clone()), move |pod: &PodObject| pod.read(&node)),
-            namespaces: WatchCache::new(
-                all(client, &ApiResource::erase::<v1::Namespace>(&())),
-                read_namespace,
+            pods: WatchCache::new(client, &(), move |pod: &PodObject| pod.read(&node)),
+            namespaces: WatchCache::new(client, &ApiResource::erase::<v1::Namespace>(&()), read_namespace),
+            nodes: WatchCache::new(client, &ApiResource::erase::<Node>(&()), read_node),
+            policies: WatchCache::new(client, &ApiResource::erase::<NetworkPolicy>(&()), |object| {
+                policy(Kind::NetworkPolicy, object)
+            }),
+            cluster_policies: WatchCache::with_events(
+                client,
+                "clusternetworkpolicies",
+                cluster_policies::events,
+                |object| policy(Kind::ClusterNetworkPolicy, object),
             ),
-            nodes: WatchCache::new(all(client, &ApiResource::erase::<Node>(&())), read_node),
-            policies: WatchCache::new(policies, |one| policy(Kind::NetworkPolicy, one)),
-            cluster_policies: WatchCache::new(cluster, |one| policy(Kind::ClusterNetworkPolicy, one))
-                .optional(),
         }
+    }
+
+    /// Reports the first cache that is stale.
+    fn problem(&self) -> Option<Problem> {
+        let effect = "this node enforces its last known network policies, and new pods may have to wait";
+        let problems = [
+            self.policies.problem(effect),
+            self.cluster_policies.problem(effect),
+            self.pods.problem(effect),
+            self.namespaces.problem(effect),
+            self.nodes.problem(effect),
+        ];
+        problems.into_iter().flatten().next()
     }
 
     /// Waits until any of the caches changes, and notes that in `updates`. Returns whether the router needs a push.
@@ -255,7 +277,8 @@ impl Caches {
 
 /// Reads a namespace's snapshot from the API server. A list without a `resourceVersion` is a consistent read.
 async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
-    let namespaces = all::<NamespaceObject>(&client, &ApiResource::erase::<v1::Namespace>(&()));
+    let namespaces =
+        Api::<NamespaceObject>::all_with(client.clone(), &ApiResource::erase::<v1::Namespace>(&()));
     let policies = Api::<PolicyObject>::namespaced_with(
         client.clone(),
         namespace,
@@ -263,12 +286,7 @@ async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
     );
     let (every, named) =
         (ListParams::default(), ListParams::default().fields(&format!("metadata.name={namespace}")));
-    let cluster_policies = async {
-        match all::<PolicyObject>(&client, &cluster_network_policy()).list(&every).await {
-            Err(error) if is_missing(&error) => Ok(Vec::new()),
-            list => Ok(list?.items),
-        }
-    };
+    let cluster_policies = cluster_policies::list(client);
     let (namespaces, own, cluster) =
         with_timeout(try_join3(namespaces.list(&named), policies.list(&every), cluster_policies)).await?;
     let own = own.iter().map(|object| policy(Kind::NetworkPolicy, object));

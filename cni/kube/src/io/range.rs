@@ -24,7 +24,7 @@ use weft_kube::range::{self, Networks, ServiceCidr};
 use super::api_server::with_timeout;
 use super::error_log::ErrorLog;
 use super::files::Files;
-use super::router::Router;
+use super::router::{Router, Source};
 use super::watch_cache::is_missing;
 
 /// The name of the ConfigMap that records the pod range, in the namespace where `weft-kube` runs.
@@ -110,7 +110,7 @@ impl RangeController {
             };
             problems.extend(range::differs_from_record(&text, &recorded));
         }
-        router.call(Request::SetProblems { problems }).await?;
+        router.report(Source::Range, problems).await;
         router.call(Request::SetServiceRanges { ranges: networks.possible() }).await?;
         Ok(())
     }

@@ -1,17 +1,47 @@
 //! An async client for the local router.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use weft_api::{ApiError, Client, ErrorCode, Request, Response, Status};
+use tokio::sync::Mutex;
+use weft_api::{ApiError, Client, ErrorCode, Problem, Request, Response, Status};
+
+/// A task that reports problems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Source {
+    Nodes,
+    Policies,
+    Range,
+    Services,
+}
 
 /// The API client of the local router.
 #[derive(Clone, Debug)]
-pub(crate) struct Router(Client);
+pub(crate) struct Router {
+    socket: PathBuf,
+    problems: Arc<Mutex<BTreeMap<Source, Vec<Problem>>>>,
+}
 
 impl Router {
     pub(crate) fn new(socket: PathBuf) -> Self {
-        Self(Client::new(socket))
+        Self { socket, problems: Arc::default() }
+    }
+
+    /// Whether this pod has a router. During a rollout, the node's other pod may have it.
+    pub(crate) fn exists(&self) -> bool {
+        self.socket.exists()
+    }
+
+    /// Replaces the problems of one task in the router's status. If no router answers, the next report has them too.
+    pub(crate) async fn report(&self, source: Source, problems: impl IntoIterator<Item = Problem>) {
+        let mut all = self.problems.lock().await;
+        all.insert(source, problems.into_iter().collect());
+        let problems = all.values().flatten().cloned().collect();
+        if let Err(error) = self.call(Request::SetProblems { problems }).await {
+            tracing::debug!(%error, "cannot report problems");
+        }
     }
 
     pub(crate) async fn status(&self) -> Result<Status> {
@@ -37,7 +67,7 @@ impl Router {
 
     /// Sends a request on a blocking thread, so that the watches keep running.
     pub(crate) async fn call(&self, request: Request) -> Result<Response, ApiError> {
-        let client = self.0.clone();
+        let client = Client::new(&self.socket);
         let called = tokio::task::spawn_blocking(move || client.call(&request)).await;
         called.unwrap_or_else(|error| {
             Err(ApiError::failed(format!("the request to the router was aborted: {error}")))

@@ -17,8 +17,8 @@ use weft_kube::services::{ANNOTATION, Assigner, Assignment, Service};
 
 use super::api_server::with_timeout;
 use super::error_log::ErrorLog;
-use super::router::Router;
-use super::watch_cache::WatchCache;
+use super::router::{Router, Source};
+use super::watch_cache::{REPORT_INTERVAL, WatchCache};
 
 /// The status condition that marks a service as Weft's and explains a missing address.
 const CONDITION: &str = "weft.dev/Address";
@@ -52,14 +52,15 @@ struct Caches {
 /// Reconciles services and never returns. With an empty pool it only sends the router an empty list.
 pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, router: Router) -> Infallible {
     let mut objects = Caches {
-        services: WatchCache::new(Api::all_with(client.clone(), &kind()), read_service),
-        slices: WatchCache::new(Api::all(client.clone()), move |slice| served_here(slice, &node)),
+        services: WatchCache::new(&client, &kind(), read_service),
+        slices: WatchCache::new(&client, &(), move |slice| served_here(slice, &node)),
     };
     let is_off = assigner.pool.is_empty();
     if is_off {
         (objects.services.all, objects.slices.all) = (Some([].into()), Some([].into()));
     }
     let (mut push_at, mut write_at, mut error_log) = (Instant::now(), Instant::now(), ErrorLog::default());
+    let mut report_at = Instant::now();
     loop {
         let changed = tokio::select! {
             changed = objects.services.changed(), if !is_off => changed,
@@ -73,7 +74,18 @@ pub(crate) async fn serve(client: Client, node: String, assigner: Assigner, rout
                 continue;
             }
             () = sleep_until(write_at) => {
-                write_at = next_time(objects.write(&assigner, &client).await, &mut error_log);
+                // A pod that has not taken over may have another pool.
+                write_at = if router.exists() {
+                    next_time(objects.write(&assigner, &client).await, &mut error_log)
+                } else {
+                    Instant::now() + RETRY
+                };
+                continue;
+            }
+            () = sleep_until(report_at), if !is_off => {
+                let effect = "this node keeps its last known VIPs";
+                router.report(Source::Services, objects.services.problem(effect).or(objects.slices.problem(effect))).await;
+                report_at = Instant::now() + REPORT_INTERVAL;
                 continue;
             }
         };

@@ -1,21 +1,32 @@
-//! A watch cache of all objects of one kind. It survives expired watches and API server restarts.
+//! A watch cache of all objects of one kind. It survives expired watches and API server restarts, and knows
+//! its age.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt as _};
+use kube::client::Body;
 use kube::runtime::watcher::{Config, Error, Event, watcher};
-use kube::{Api, Resource, ResourceExt as _};
+use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch::Sender;
+use tokio::time::{Instant, sleep_until, timeout};
+use weft_api::{Code, Problem};
 
 /// The timeout of one watch request, in seconds. A connection that died silently is detected shortly after the timeout.
 const WATCH_SECONDS: u32 = 30;
 /// Retry interval after an error. There is no backoff, so that nodes converge quickly even after a long outage.
 const RETRY: Duration = Duration::from_secs(2);
-/// Retry interval for a resource kind that the API server does not know.
-const UNKNOWN_KIND_RETRY: Duration = Duration::from_secs(20);
+/// The timeout for the header of a response. A pooled connection may have died silently.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The age at which a cache is stale. A working watch is renewed every [`WATCH_SECONDS`].
+const MAX_AGE: Duration = Duration::from_secs(45);
+/// How often the users of a cache report [`WatchCache::problem`].
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The events of a watch.
+pub(crate) type Events<K> = BoxStream<'static, Result<Event<K>, Error>>;
 
 /// Caches a `T` for each object of kind `K`. The watch only makes progress while [`Self::changed`] is awaited.
 pub(crate) struct WatchCache<K, T> {
@@ -24,28 +35,55 @@ pub(crate) struct WatchCache<K, T> {
     /// The objects received so far from a list request that is still in progress. One that `all` has in the same
     /// form is `None`, so that a new list does not double the memory.
     listed: BTreeMap<String, Option<T>>,
-    events: BoxStream<'static, Result<Event<K>, Error>>,
+    events: Events<K>,
     read: Box<dyn Fn(&K) -> T>,
-    is_optional: bool,
+    /// The name of the resource, such as `pods`.
+    resource: String,
+    /// When the API server last completed a list or accepted a watch.
+    renewed: Sender<Instant>,
+    last_error: Option<(Instant, String)>,
     paused_until: Instant,
 }
 
 impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq> WatchCache<K, T> {
-    /// Watches `api`. `read` extracts the value to cache from each object.
-    pub(crate) fn new(api: Api<K>, read: impl Fn(&K) -> T + 'static) -> Self {
+    /// Watches a kind in all namespaces. `read` extracts the value to cache from each object.
+    pub(crate) fn new(client: &Client, kind: &K::DynamicType, read: impl Fn(&K) -> T + 'static) -> Self {
+        Self::with_events(client, &K::plural(kind), |client| watch(Api::all_with(client, kind)), read)
+    }
+
+    /// Follows the events that `events` gets through the client that it is given.
+    pub(crate) fn with_events(
+        client: &Client,
+        resource: &str,
+        events: impl FnOnce(Client) -> Events<K>,
+        read: impl Fn(&K) -> T + 'static,
+    ) -> Self {
+        let renewed = Sender::new(Instant::now());
         Self {
             all: None,
             listed: BTreeMap::new(),
-            events: watcher(api, Config::default().timeout(WATCH_SECONDS)).boxed(),
+            events: events(noting_renewals(client.clone(), renewed.clone())),
             read: Box::new(read),
-            is_optional: false,
+            resource: resource.to_owned(),
+            renewed,
+            last_error: None,
             paused_until: Instant::now(),
         }
     }
 
-    /// Treats a kind that the API server does not know as an empty list instead of an error.
-    pub(crate) fn optional(self) -> Self {
-        Self { is_optional: true, ..self }
+    /// Reports a cache that may have missed changes. `effect` says what that means for the user.
+    pub(crate) fn problem(&self, effect: &str) -> Option<Problem> {
+        let renewed = *self.renewed.borrow();
+        let age = Some(renewed.elapsed()).filter(|age| *age > MAX_AGE)?.as_secs();
+        let error = self.last_error.as_ref().filter(|(at, _)| *at >= renewed);
+        let cause = error.map_or("the API server does not answer", |(_, error)| error);
+        Some(Problem::error(
+            Code::KubernetesStale,
+            &self.resource,
+            format!("weft-kube has been unable to watch {} for {age} s, so {effect}: {cause}", self.resource),
+            "let this node reach the Service `kubernetes`; if the request is forbidden, apply Weft's manifest again; \
+             if it is unauthorized, delete Weft's pod on this node",
+        ))
     }
 
     /// All objects; empty until the initial list is complete.
@@ -61,7 +99,11 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
             let was_listed = self.all.is_some();
             let changed = match self.events.next().await {
                 Some(Ok(event)) => self.handle_event(event),
-                Some(Err(error)) => self.handle_error(error)?,
+                Some(Err(error)) => {
+                    self.paused_until = Instant::now() + RETRY;
+                    self.last_error = Some((Instant::now(), describe(&error)));
+                    return Err(error);
+                }
                 None => std::future::pending().await,
             };
             if !changed.is_empty() || was_listed != self.all.is_some() {
@@ -102,6 +144,7 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
 
     /// Replaces the cache by the listed objects. Returns the names of those that have changed.
     fn finish_list(&mut self) -> Vec<String> {
+        self.renewed.send_replace(Instant::now());
         let listed = std::mem::take(&mut self.listed);
         let all = self.all.get_or_insert_default();
         let gone = all.extract_if(.., |name, _| !listed.contains_key(name));
@@ -113,16 +156,39 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
         }
         changed
     }
+}
 
-    /// Pauses the watch and returns the error. If the kind is optional and the API server does not know it, empties the
-    /// cache instead and returns the names that it had.
-    fn handle_error(&mut self, error: Error) -> Result<Vec<String>, Error> {
-        let is_unknown = matches!(&error, Error::InitialListFailed(error) if is_missing(error));
-        self.paused_until = Instant::now() + if is_unknown { UNKNOWN_KIND_RETRY } else { RETRY };
-        if is_unknown && self.is_optional {
-            return Ok(self.all.replace(BTreeMap::new()).unwrap_or_default().into_keys().collect());
+/// Lists and then watches, for ever.
+pub(crate) fn watch<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static>(
+    api: Api<K>,
+) -> Events<K> {
+    watcher(api, Config::default().timeout(WATCH_SECONDS)).boxed()
+}
+
+/// Returns a client that notes when a watch is accepted. The events cannot show that: a quiet watch has none.
+fn noting_renewals(client: Client, renewed: Sender<Instant>) -> Client {
+    let namespace = client.default_namespace().to_owned();
+    let send = move |request: hyper::Request<Body>| {
+        let client = client.clone();
+        let renewed = renewed.clone();
+        async move {
+            let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+            let response = timeout(RESPONSE_TIMEOUT, client.send(request)).await??;
+            if is_watch && response.status().is_success() {
+                renewed.send_replace(Instant::now());
+            }
+            Ok::<_, tower::BoxError>(response)
         }
-        Err(error)
+    };
+    Client::new(tower::service_fn(send), namespace)
+}
+
+/// Returns the API server's message, or else the innermost cause.
+fn describe(error: &Error) -> String {
+    match error {
+        Error::InitialListFailed(kube::Error::Api(status))
+        | Error::WatchStartFailed(kube::Error::Api(status)) => status.message.clone(),
+        _ => anyhow::Chain::new(error).next_back().map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -159,7 +225,9 @@ mod tests {
             listed: BTreeMap::new(),
             events: stream::iter(events).map(Ok).boxed(),
             read: Box::new(|object: &Namespace| object.uid().unwrap()),
-            is_optional: false,
+            resource: String::new(),
+            renewed: Sender::new(Instant::now()),
+            last_error: None,
             paused_until: Instant::now() - RETRY,
         };
         let mut changes = Vec::new();

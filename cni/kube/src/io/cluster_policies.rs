@@ -1,0 +1,83 @@
+//! Lists and watches `ClusterNetworkPolicy`, whose CRD may be installed, upgraded or removed at any time.
+//!
+//! Any version that the API server serves is used. What Weft cannot read in a later one allows nothing, and is reported.
+
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, ready};
+use futures_util::stream::{self, StreamExt as _};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroup;
+use kube::api::{ApiResource, GetParams, GroupVersionKind, ListParams, Object};
+use kube::runtime::watcher::{Error, Event};
+use kube::{Api, Client};
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::watch_cache::{Events, is_missing, watch};
+
+const GROUP: &str = "policy.networking.k8s.io";
+/// The versions that Weft knows, the preferred one first. They have the same fields.
+const VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
+/// How often a missing CRD is looked for.
+const INTERVAL: Duration = Duration::from_secs(20);
+
+/// A policy of either kind.
+pub(super) type PolicyObject = Object<Value, IgnoredAny>;
+type Served = Option<(Api<PolicyObject>, Vec<PolicyObject>)>;
+
+/// Returns all policies; none without the CRD.
+pub(super) async fn list(client: Client) -> kube::Result<Vec<PolicyObject>> {
+    Ok(find(client, ListParams::default()).await?.map(|(_, policies)| policies).unwrap_or_default())
+}
+
+/// Watches the policies. After an error it looks for the version again.
+pub(super) fn events(client: Client) -> Events<PolicyObject> {
+    let versions = stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
+    let events = versions.flat_map(|served| match served {
+        Ok(Some((api, _))) => until_error(watch(api)),
+        Ok(None) => {
+            let pause = tokio::time::sleep(INTERVAL).into_stream().filter_map(|()| ready(None));
+            stream::iter([Ok(Event::Init), Ok(Event::InitDone)]).chain(pause).boxed()
+        }
+        Err(error) => stream::iter([Err(Error::InitialListFailed(error))]).boxed(),
+    });
+    events.boxed()
+}
+
+/// Ends a watch after its first error.
+fn until_error(events: Events<PolicyObject>) -> Events<PolicyObject> {
+    let next = |events: Option<Events<PolicyObject>>| async move {
+        let mut events = events?;
+        let event = events.next().await?;
+        let rest = event.is_ok().then_some(events);
+        Some((event, rest))
+    };
+    stream::unfold(Some(events), next).boxed()
+}
+
+/// Lists the policies in the best version that is served.
+async fn find(client: Client, params: ListParams) -> kube::Result<Served> {
+    // Discovery may lag behind a new CRD, so the known versions are asked for directly.
+    if let Some(served) = first_served(&client, VERSIONS.map(str::to_owned).into(), &params).await? {
+        return Ok(Some(served));
+    }
+    let request = kube::core::Request::new("/apis").get(GROUP, &GetParams::default());
+    let versions = match client.request::<APIGroup>(request.map_err(kube::Error::BuildRequest)?).await {
+        Err(error) if is_missing(&error) => return Ok(None),
+        group => group?.versions.into_iter().map(|served| served.version).collect(),
+    };
+    first_served(&client, versions, &params).await
+}
+
+async fn first_served(client: &Client, versions: Vec<String>, params: &ListParams) -> kube::Result<Served> {
+    for version in versions {
+        let kind = GroupVersionKind::gvk(GROUP, &version, "ClusterNetworkPolicy");
+        let resource = ApiResource::from_gvk_with_plural(&kind, "clusternetworkpolicies");
+        let api = Api::<PolicyObject>::all_with(client.clone(), &resource);
+        match api.list(params).await {
+            Err(error) if is_missing(&error) => {}
+            list => return Ok(Some((api, list?.items))),
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,42 @@
+//! Builds the router's command line from the saved settings.
+
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::files::Files;
+
+/// The settings of this pod's router, apart from the environment that it inherits.
+pub(crate) struct Launcher {
+    pub(crate) files: Files,
+    /// The value of `WEFT_RANGE`.
+    pub(crate) range: Option<String>,
+}
+
+impl Launcher {
+    /// Returns `weft launch` with the settings that are saved now.
+    pub(crate) fn command(&self) -> Result<Command> {
+        let mut command = Command::new(weft_api::sibling_program("weft")?);
+        command.args(["launch", "--managed", "--config"]).arg(self.files.settings_path());
+        let range = self.range.clone().map_or_else(|| self.files.range(), Ok)?;
+        // Without IPAM there is no ring to found, and no address that two clusters could both allocate.
+        let id = self.files.cluster_id()?;
+        if !id.is_empty() && range != "none" {
+            command.env("WEFT_CLUSTER_ID", id);
+        }
+        if !range.is_empty() {
+            command.env("WEFT_RANGE", range);
+        }
+        Ok(command)
+    }
+
+    /// Fails if the router would refuse its settings or its state. Another router may be running.
+    pub(crate) fn check(&self) -> Result<()> {
+        let status = self.command()?.arg("--check").stdout(Stdio::null()).status();
+        ensure!(
+            status.context("cannot start the router")?.success(),
+            "this pod does not take over the node: correct the ConfigMap or the Secret weft, or roll back"
+        );
+        Ok(())
+    }
+}

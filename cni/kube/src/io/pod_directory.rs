@@ -1,0 +1,69 @@
+//! The directory that only the containers of one pod share. During a rollout a node has two pods, and neither may be
+//! probed through the other's router, or configure it.
+//!
+//! ```text
+//! probe.sock   answers the readiness probe
+//! synced       `kube` has read the cluster from the API server
+//! weft.sock    a link to the router's socket while that router is this pod's; `kube` uses no other
+//! serving      this pod's router has been able to attach pods, so `plugin` installs the CNI plugin
+//! ```
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+
+const SYNCED: &str = "synced";
+const SERVING: &str = "serving";
+
+/// The directory of this pod.
+#[derive(Clone, Debug)]
+pub(crate) struct PodDirectory(pub(crate) PathBuf);
+
+impl PodDirectory {
+    pub(crate) fn probe_socket(&self) -> PathBuf {
+        self.0.join("probe.sock")
+    }
+
+    pub(crate) fn router_socket(&self) -> PathBuf {
+        self.0.join("weft.sock")
+    }
+
+    pub(crate) fn is_synced(&self) -> bool {
+        self.0.join(SYNCED).exists()
+    }
+
+    pub(crate) fn mark_synced(&self) -> Result<()> {
+        self.mark(SYNCED)
+    }
+
+    pub(crate) fn mark_serving(&self) -> Result<()> {
+        self.mark(SERVING)
+    }
+
+    /// Gives the other containers the router on `socket`.
+    pub(crate) fn link_router(&self, socket: &Path) -> Result<()> {
+        self.changed(std::os::unix::fs::symlink(std::path::absolute(socket)?, self.router_socket()))
+    }
+
+    /// Takes the router away from the other containers.
+    pub(crate) fn unlink_router(&self) -> Result<()> {
+        for path in [self.router_socket(), self.0.join(SERVING)] {
+            match fs::remove_file(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                removed => self.changed(removed)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn mark(&self, name: &str) -> Result<()> {
+        let path = self.0.join(name);
+        if path.exists() { Ok(()) } else { self.changed(fs::write(path, "")) }
+    }
+
+    fn changed(&self, result: io::Result<()>) -> Result<()> {
+        result.with_context(|| format!("cannot write to {}", self.0.display()))
+    }
+}

@@ -1,0 +1,298 @@
+//! `weft-kube launch`: runs the router as a child, restarts it at once, and hands the node from pod to pod.
+//!
+//! ```text
+//!  check the settings ─► Successor ─► on trial ── passes ──► serving ◄──────────────────┐
+//!                                      ▲   │ fails              │ a successor asks      │ it fails, or dies
+//!                 no other pod is left │   ▼                    ▼                       │
+//!                                    LastResort              Standby ───────────────────┘
+//! ```
+//!
+//! A standby stays ready. Kubernetes deletes an old pod that is not, and then goes on to the next node.
+
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::FutureExt as _;
+use nix::sys::signal::{self, SIGTERM};
+use nix::unistd::Pid;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::Signal;
+use tokio::time::{Instant, sleep, timeout};
+use weft_api::{Client, Request, Response, Status};
+use weft_kube::trial::{Predecessor, Trial, Verdict};
+
+use super::handover::{Handover, Role};
+use super::launcher::Launcher;
+use super::pod_directory::PodDirectory;
+use super::probe::Probe;
+use super::router::Router;
+
+/// The interval between two checks of the router, and the same before its first answer.
+const INTERVAL: Duration = Duration::from_secs(1);
+const START_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the router may take to answer a call, or to stop.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A router that has not answered for this long is killed.
+const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+/// How long a deleted pod waits for its replacement. The manifest's grace period is longer.
+const LINGER: Duration = Duration::from_secs(10);
+/// After this many runs in a row that were shorter than [`SHORT_RUN`], each start waits for [`INTERVAL`].
+const QUICK_RESTARTS: u32 = 10;
+const SHORT_RUN: Duration = Duration::from_secs(10);
+
+/// Why this pod stops running the router.
+enum Release {
+    Terminated,
+    Replaced,
+    Failed(String),
+}
+
+/// One process of the router.
+struct Run {
+    start: Instant,
+    last_answer: Option<Instant>,
+}
+
+/// The first process of the router's container.
+pub(crate) struct Supervisor {
+    launcher: Launcher,
+    pod: PodDirectory,
+    handover: Handover,
+    probe: Probe,
+    socket: PathBuf,
+    router: Router,
+    terminated: Signal,
+    /// When a terminated pod stops waiting for its replacement.
+    deadline: Option<Instant>,
+    /// `None` once the router has passed.
+    trial: Option<Trial>,
+    crashes: u64,
+    short_runs: u32,
+}
+
+impl Supervisor {
+    pub(crate) fn new(
+        launcher: Launcher,
+        pod: PodDirectory,
+        socket: PathBuf,
+        terminated: Signal,
+    ) -> Result<Self> {
+        pod.unlink_router()?;
+        Ok(Self {
+            probe: Probe::serve(&pod.probe_socket())?,
+            handover: Handover::beside(&socket),
+            router: Router::new(socket.clone()),
+            launcher,
+            pod,
+            socket,
+            terminated,
+            deadline: None,
+            trial: Some(Trial::new(None, Instant::now().into_std())),
+            crashes: 0,
+            short_runs: 0,
+        })
+    }
+
+    /// Runs until the pod is deleted. Fails if the router cannot start, so that the kubelet reads the ConfigMap again.
+    pub(crate) async fn run(mut self) -> Result<()> {
+        self.probe.set_unready("waiting for the container `kube` to read the cluster: see its log");
+        tokio::select! {
+            saved = self.launcher.files.saved() => saved?,
+            _ = self.terminated.recv() => return Ok(()),
+        }
+        self.launcher.check()?;
+        let mut role = Role::Successor;
+        let mut own_settings = None;
+        loop {
+            let _lock = tokio::select! {
+                lock = self.handover.acquire(role, &self.pod) => lock?,
+                _ = self.terminated.recv() => return Ok(()),
+            };
+            // The other pod has saved its own settings, which may be why it failed.
+            if let Some(Err(error)) = own_settings.map(|own| self.launcher.files.restore(&own)) {
+                tracing::warn!("{error:#}");
+            }
+            let release = self.serve().await;
+            self.pod.unlink_router()?;
+            own_settings = self.launcher.files.snapshot().ok();
+            role = match release? {
+                Release::Terminated => return Ok(()),
+                Release::Replaced if self.trial.is_none() => self.stand_by(),
+                Release::Replaced => self.give_up("another pod has asked for the node"),
+                Release::Failed(reason) => self.give_up(&reason),
+            };
+            if self.deadline.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn stand_by(&self) -> Role {
+        tracing::info!("a new pod takes over the node; this one stands by");
+        self.probe.set_ready();
+        Role::Standby
+    }
+
+    /// There is no second attempt, because each may cost the node's traffic.
+    fn give_up(&self, reason: &str) -> Role {
+        let text =
+            format!("this pod has given the node back: {reason}; roll back, or delete this pod to try again");
+        tracing::error!("{text}");
+        self.probe.set_unready(text);
+        Role::LastResort
+    }
+
+    /// Keeps a router running for as long as this pod has the node.
+    async fn serve(&mut self) -> Result<Release> {
+        tracing::info!("this pod runs the router of the node");
+        self.stop_unsupervised().await;
+        match &mut self.trial {
+            Some(trial) => *trial = Trial::new(self.handover.predecessor(), Instant::now().into_std()),
+            None => self.handover.forget_predecessor(),
+        }
+        self.pod.link_router(&self.socket)?;
+        loop {
+            let mut command = Command::from(self.launcher.command()?);
+            command.env("WEFT_POD_CRASHES", self.crashes.to_string()).kill_on_drop(true);
+            let mut child = command.spawn().context("cannot start the router")?;
+            let mut run = Run { start: Instant::now(), last_answer: None };
+            let exit = tokio::select! {
+                exit = child.wait() => exit?,
+                release = self.watch(&mut run) => {
+                    if let Some(release) = release? {
+                        self.save_predecessor().await;
+                        stop(&mut child).await?;
+                        return Ok(release);
+                    }
+                    tracing::error!("the router has not answered for {SILENCE_LIMIT:?}: killing it");
+                    child.start_kill()?;
+                    child.wait().await?
+                }
+            };
+            if let Some(release) = self.handle_exit(exit, &run).or_else(|| self.poll_release()) {
+                return Ok(release);
+            }
+            self.short_runs =
+                if run.start.elapsed() < SHORT_RUN { self.short_runs.saturating_add(1) } else { 0 };
+            if self.short_runs > QUICK_RESTARTS {
+                ensure!(run.last_answer.is_some(), "the router does not start ({exit})");
+                sleep(INTERVAL).await;
+            }
+        }
+    }
+
+    /// Stops the router of a pod that takes no lock, because it has no pod directory.
+    async fn stop_unsupervised(&self) {
+        let Ok(status) = self.status().await else { return };
+        self.handover.save_predecessor(&Predecessor::from(&status));
+        let client = Client::new(&self.socket).within(TIMEOUT);
+        if client.call(&Request::Stop).is_ok() {
+            client.wait_for_end(TIMEOUT);
+        }
+    }
+
+    async fn save_predecessor(&self) {
+        let predecessor = self.status().await.as_ref().map(Predecessor::from).unwrap_or_default();
+        self.handover.save_predecessor(&predecessor);
+    }
+
+    /// Checks the router until this pod must release the node; `None` if the router hangs. Cancel-safe.
+    async fn watch(&mut self, run: &mut Run) -> Result<Option<Release>> {
+        loop {
+            sleep(if run.last_answer.is_some() { INTERVAL } else { START_INTERVAL }).await;
+            let verdict = self.check(run).await?;
+            let release =
+                verdict.and_then(|verdict| self.handle_verdict(verdict)).or_else(|| self.poll_release());
+            if release.is_some() || run.last_answer.unwrap_or(run.start).elapsed() > SILENCE_LIMIT {
+                return Ok(release);
+            }
+        }
+    }
+
+    /// Asks the router for its health. Returns a verdict while it is on trial, and otherwise updates the probe.
+    async fn check(&mut self, run: &mut Run) -> Result<Option<Verdict>> {
+        let obstacles = match timeout(TIMEOUT, self.router.call(Request::Health)).await {
+            Ok(Ok(Response::Done(obstacles))) => obstacles,
+            _ => return Ok(self.handle_outage("the router does not answer".to_owned())),
+        };
+        run.last_answer = Some(Instant::now());
+        // The old plugin stays for as long as the old router may return. Otherwise pods do not wait for the trial.
+        if obstacles.is_empty() && (self.trial.is_none() || !self.handover.has_standby()) {
+            self.pod.mark_serving()?;
+        }
+        if self.trial.is_none() {
+            match obstacles.first() {
+                None => self.probe.set_ready(),
+                Some(obstacle) => self.probe.set_unready(obstacle),
+            }
+            return Ok(None);
+        }
+        Ok(match self.status().await {
+            Ok(status) => {
+                self.trial.as_mut().map(|trial| trial.handle_status(&status, Instant::now().into_std()))
+            }
+            Err(error) => self.handle_outage(error.to_string()),
+        })
+    }
+
+    async fn status(&self) -> Result<Status> {
+        timeout(TIMEOUT, self.router.status()).await.context("the router does not answer")?
+    }
+
+    fn handle_outage(&mut self, reason: String) -> Option<Verdict> {
+        self.probe.set_unready(&reason);
+        Some(self.trial.as_mut()?.handle_outage(reason, Instant::now().into_std()))
+    }
+
+    fn handle_verdict(&mut self, verdict: Verdict) -> Option<Release> {
+        match verdict {
+            Verdict::Failed(reason) if self.handover.has_standby() => return Some(Release::Failed(reason)),
+            Verdict::Failed(reason) | Verdict::Pending(reason) => self.probe.set_unready(reason),
+            Verdict::Passed => {
+                self.trial = None;
+                self.handover.forget_predecessor();
+                self.probe.set_ready();
+            }
+        }
+        None
+    }
+
+    /// A router exits with 0 if it was asked to restart, or was reset.
+    fn handle_exit(&mut self, exit: ExitStatus, run: &Run) -> Option<Release> {
+        let reason = format!("the router has ended ({exit})");
+        if !exit.success() {
+            self.crashes += 1;
+            let text = format!("{reason}, which is crash {} of this container", self.crashes);
+            tracing::error!("{text}");
+            self.probe.record_event(text);
+        }
+        let verdict = self.handle_outage(reason.clone())?;
+        let is_broken = !exit.success() && (run.last_answer.is_none() || self.crashes > 1);
+        self.handle_verdict(if is_broken { Verdict::Failed(reason) } else { verdict })
+    }
+
+    /// Returns whether Kubernetes or another pod wants this one to stop its router.
+    fn poll_release(&mut self) -> Option<Release> {
+        if self.deadline.is_none() && self.terminated.recv().now_or_never().is_some() {
+            tracing::info!("this pod is ending; its router waits up to {LINGER:?} for a replacement");
+            self.deadline = Some(Instant::now() + LINGER);
+        }
+        if self.deadline.is_some_and(|deadline| deadline <= Instant::now() || self.handover.has_standby()) {
+            return Some(Release::Terminated);
+        }
+        self.handover.has_successor().then_some(Release::Replaced)
+    }
+}
+
+/// Stops the router, which saves the records of its peers for the next one.
+async fn stop(child: &mut Child) -> Result<()> {
+    if let Some(pid) = child.id() {
+        signal::kill(Pid::from_raw(pid.try_into()?), SIGTERM)?;
+    }
+    if timeout(TIMEOUT, child.wait()).await.is_err() {
+        child.kill().await?;
+    }
+    Ok(())
+}
