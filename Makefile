@@ -222,9 +222,16 @@ e2e-kubernetes: tested ### the DaemonSet on real clusters; docs/kubernetes-testi
 BASELINE_IMAGE := $(TARGET)/image/baseline.tar
 e2e-kubernetes-all: tested ### the same in every mode, with a rollback to the baseline and an upgrade from it
 	@baseline=$$(tests/upgrade/baseline.sh) && PROGRAMS=$$baseline/bin IMAGE=weft.invalid/weft:baseline \
-	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE)
+	  $$baseline/source/examples/daemonset/build.sh $(BASELINE_IMAGE) && \
+	  cp $$baseline/source/examples/daemonset/weft.yaml $(BASELINE_IMAGE:.tar=.yaml)
 	@BEFORE=$(or $(BEFORE),$(BASELINE_IMAGE)) $(MAKE) --no-print-directory e2e-kubernetes \
-	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm flannel weave overlap membership two-clusters crowd neighbours"
+	  MODES="encrypted clear native dual k3s rke2 microk8s ipvs helm rollout flannel weave overlap membership two-clusters crowd neighbours"
+
+RELEASE_IMAGE := $(abspath $(TARGET))/image/release.tar
+e2e-rollout: setup-package build ### what rollouts and crashes cost a pod, with a release image; needs an idle machine
+	@examples/daemonset/build.sh $(RELEASE_IMAGE)
+	@tests/kubernetes/install.sh
+	@WEFT_TIMED=1 WEFT_IMAGE=$(RELEASE_IMAGE) tests/kubernetes/e2e.sh rollout helm
 
 # CASES=Cyclonus/^1: only these. Needs Go 1.26, or micromamba installs it.
 e2e-conformance: ### upstream's suites for NetworkPolicy and ClusterNetworkPolicy on a real cluster

@@ -102,7 +102,7 @@ case $part in
   kubernetes)
     want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/loopback=containernetworking-plugins
     want conntrack=conntrack ipset=ipset curl=curl pkill=procps nc.openbsd=netcat-openbsd openssl=openssl tcpdump=tcpdump
-    want dig=bind9-dnsutils mmdebstrap=mmdebstrap
+    want dig=bind9-dnsutils mmdebstrap=mmdebstrap socat=socat
     ;;
   bench) want ethtool=ethtool wg=wireguard-tools /usr/lib/cni/portmap=containernetworking-plugins ;;
   cross) want aarch64-linux-gnu-gcc=gcc-aarch64-linux-gnu qemu-aarch64=qemu-user /usr/aarch64-linux-gnu/lib/libc.a=libc6-dev-arm64-cross ;;

@@ -3,4 +3,4 @@ name: weft
 description: An encrypted overlay network for pods, with gossip-based IPAM and network policies.
 version: 0.1.0
 appVersion: 0.1.0
-kubeVersion: ">=1.20.0-0"
+kubeVersion: ">=1.22.0-0"

@@ -1,19 +1,44 @@
 # Removes Weft from every node, by replacing the router DaemonSet with cleanup pods.
-#   kubectl replace -f uninstall.yaml
-#   kubectl -n weft rollout status daemonset weft
-#   kubectl delete -f weft.yaml
+#   kubectl replace --force --cascade=foreground -f uninstall.yaml
+#   kubectl -n kube-system rollout status daemonset weft
+#   kubectl delete --ignore-not-found -f weft.yaml
+#   kubectl -n kube-system delete --ignore-not-found configmap/weft-cluster configmap/weft-range secret/weft
+#
+# The account is repeated here, in case weft.yaml was deleted first.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: weft
+  namespace: kube-system
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: weft
+rules:
+  - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: weft
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
+subjects:
+  - {kind: ServiceAccount, name: weft, namespace: kube-system}
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
   labels: {app.kubernetes.io/name: weft}
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: weft}
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 100%}
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 100%}
   template:
     metadata:
       labels: {app.kubernetes.io/name: weft}

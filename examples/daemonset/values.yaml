@@ -25,6 +25,18 @@ cni:
 # The nodes that run a router.
 nodeSelector:
   kubernetes.io/os: linux
+affinity: {}
+# A node is NotReady until its router works, so keep tolerating node.kubernetes.io/not-ready.
+tolerations:
+  - {operator: Exists, effect: NoSchedule}
+  - {operator: Exists, effect: NoExecute}
+
+podAnnotations: {}
+
+# Without `maxSurge`, a node's encrypted traffic stops until its new pod runs.
+updateStrategy:
+  type: RollingUpdate
+  rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
 
 # Per container: the router, weft-kube (which caches every pod of the cluster), and the CNI plugin installer.
 # The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see docs/scalability.md.

@@ -1,22 +1,14 @@
 # Runs Weft on every node of a cluster. The secret encrypts all overlay traffic between nodes:
 #   kubectl apply -f weft.yaml
-#   kubectl -n weft create secret generic weft --from-literal=secret="$(weft secret generate)"
+#   kubectl -n kube-system create secret generic weft --from-literal=secret="$(weft secret generate)"
 #
 # If your runtime uses other CNI directories, as k3s and MicroK8s do, README.md says which two lines to change.
 # `kustomization.yaml` and the Helm chart in this directory are both built on this file.
 apiVersion: v1
-kind: Namespace
-metadata:
-  name: weft
-  labels:
-    # hostNetwork and hostPath volumes require this level. No container runs as privileged.
-    pod-security.kubernetes.io/enforce: privileged
----
-apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
 automountServiceAccountToken: false
 ---
 # Only weft-kube talks to the API server. It watches nodes, network policies, and the pods and namespaces that they
@@ -45,14 +37,14 @@ metadata:
   name: weft
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
-  - {kind: ServiceAccount, name: weft, namespace: weft}
+  - {kind: ServiceAccount, name: weft, namespace: kube-system}
 ---
 # The first node chooses the cluster ID and the pod range, and records them for the others in immutable ConfigMaps.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [weft-cluster, weft-range], verbs: [get, create, patch]}
 ---
@@ -60,19 +52,19 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weft}
 subjects:
-  - {kind: ServiceAccount, name: weft, namespace: weft}
+  - {kind: ServiceAccount, name: weft, namespace: kube-system}
 ---
 # Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_TRUSTED_SUBNETS, … Without WEFT_RANGE, a new
 # cluster picks a pod range that is not in use. After a change:
-#   kubectl -n weft rollout restart daemonset weft
+#   kubectl -n kube-system rollout restart daemonset weft
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
 data:
   WEFT_SECRET_FILE: "/etc/weft/secret"
   # Unused addresses in the nodes' LAN, to be assigned as VIPs to LoadBalancer services:
@@ -82,7 +74,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: weft
-  namespace: weft
+  namespace: kube-system
   labels: {app.kubernetes.io/name: weft}
 spec:
   selector:
@@ -90,13 +82,15 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      # Existing pods stay attached while a router restarts; new pods on that node wait for it.
-      maxUnavailable: 10%
+      # Encrypted traffic needs a router, so the old pod stays until the new one has taken over and works.
+      maxSurge: 10%
+      maxUnavailable: 0
+  minReadySeconds: 2
   template:
     metadata:
       labels: {app.kubernetes.io/name: weft}
     spec:
-      # No init containers: they would delay the router, and encrypted traffic stops until it is back.
+      # No ports are declared: the scheduler would not put the new pod of a rollout beside the old one.
       serviceAccountName: weft
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -110,18 +104,21 @@ spec:
         - {operator: Exists, effect: NoSchedule}
         - {operator: Exists, effect: NoExecute}
       nodeSelector: {kubernetes.io/os: linux}
-      terminationGracePeriodSeconds: 5
+      # A deleted pod keeps its router for up to 10 s, until its replacement takes over.
+      terminationGracePeriodSeconds: 20
       securityContext:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: weft
           image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
-          # Runs `weft launch` with the settings that the `kube` container saves.
+          # Runs `weft launch` with the settings that the `kube` container saves, and restarts it if it crashes or hangs.
           command: [/usr/local/bin/weft-kube, launch]
+          terminationMessagePolicy: FallbackToLogsOnError
           envFrom:
             - configMapRef: {name: weft}
           env:
+            - {name: WEFT_POD_DIR, value: /run/pod}
             # The remedies in `weft status` name this pod.
             - name: WEFT_POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -134,12 +131,6 @@ spec:
             - {name: WEFT_SITE, value: ""}
             # Pods use the cluster DNS instead of the router's.
             - {name: WEFT_NO_DNS, value: "true"}
-          # Declared so that the scheduler avoids hostPort conflicts. Change them together with WEFT_PORT.
-          ports:
-            - {name: metrics, containerPort: 6782, hostPort: 6782, protocol: TCP}
-            - {name: mesh, containerPort: 6783, hostPort: 6783, protocol: TCP}
-            - {name: sleeve, containerPort: 6783, hostPort: 6783, protocol: UDP}
-            - {name: vxlan, containerPort: 6784, hostPort: 6784, protocol: UDP}
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false
@@ -151,19 +142,13 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 96Mi}
             limits: {memory: 512Mi}
-          # The health endpoints listen only on the node's loopback address.
-          startupProbe:
-            httpGet: {host: 127.0.0.1, port: 6782, path: /healthz}
-            periodSeconds: 1
-            failureThreshold: 60
-          livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 6782, path: /healthz}
-            periodSeconds: 10
-            failureThreshold: 6
+          # An HTTP probe could reach the router of the node's other pod.
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 6782, path: /readyz}
+            exec: {command: [/usr/local/bin/weft-kube, ready]}
             periodSeconds: 5
+            timeoutSeconds: 10
           volumeMounts:
+            - {name: pod, mountPath: /run/pod}
             # The plugin finds the router's sockets here.
             - {name: run, mountPath: /run/weft}
             # The router's identity and IPAM state, so that pods keep their addresses across a router restart.
@@ -177,6 +162,7 @@ spec:
           envFrom:
             - configMapRef: {name: weft}
           env:
+            - {name: WEFT_POD_DIR, value: /run/pod}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext:
@@ -188,14 +174,15 @@ spec:
             requests: {cpu: 20m, memory: 32Mi}
             limits: {memory: 192Mi}
           volumeMounts:
+            - {name: pod, mountPath: /run/pod}
             - {name: run, mountPath: /run/weft}
             - {name: state, mountPath: /var/lib/weft}
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-        # Installs the CNI plugin and its configuration, and makes firewalld trust the bridge.
+        # Installs the CNI plugin and its configuration once the router works, and makes firewalld trust the bridge.
         - name: plugin
           image: weft.invalid/weft:latest
           imagePullPolicy: IfNotPresent
-          command: [/usr/local/bin/weft, cni, install, --stay]
+          command: [/usr/local/bin/weft, cni, install, --stay, --when=/run/pod/serving]
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
           envFrom:
             - configMapRef: {name: weft}
@@ -208,6 +195,7 @@ spec:
             requests: {cpu: 1m, memory: 8Mi}
             limits: {memory: 64Mi}
           volumeMounts:
+            - {name: pod, mountPath: /run/pod, readOnly: true}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             # Debian's container runtimes look for plugins in /usr/lib/cni. It is used only if it exists.
             - {name: usr-lib, mountPath: /host/usr/lib}
@@ -216,6 +204,9 @@ spec:
             - {name: run, mountPath: /run/weft}
             - {name: dbus, mountPath: /run/dbus, readOnly: true}
       volumes:
+        # Tells the containers whether the node's router is this pod's.
+        - name: pod
+          emptyDir: {medium: Memory}
         - name: dbus
           hostPath: {path: /run/dbus, type: DirectoryOrCreate}
         - name: cni-bin
@@ -255,7 +246,7 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, nodes/status]}
   matchConditions:
     - name: weft-kube
-      expression: request.userInfo.username == 'system:serviceaccount:weft:weft'
+      expression: request.userInfo.username == 'system:serviceaccount:kube-system:weft'
   variables:
     # Each comparison is made in both directions, to find what was added and what was removed.
     - name: pairs
@@ -300,7 +291,7 @@ spec:
       - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [services/status]}
   matchConditions:
     - name: weft-kube
-      expression: request.userInfo.username == 'system:serviceaccount:weft:weft'
+      expression: request.userInfo.username == 'system:serviceaccount:kube-system:weft'
   variables:
     - name: pool
       expression: params.?data.?WEFT_SERVICE_POOL.orValue('').split(',').map(part, part.trim()).filter(part, part != '')
@@ -332,4 +323,4 @@ metadata:
 spec:
   policyName: weft-services
   validationActions: [Deny]
-  paramRef: {name: weft, namespace: weft, parameterNotFoundAction: Allow}
+  paramRef: {name: weft, namespace: kube-system, parameterNotFoundAction: Allow}

@@ -11,7 +11,7 @@ groups:
           summary: The router on {{ $labels.instance }} is down
           description: >-
             Containers on this host keep their network, but none can start, and encrypted frames stop. Read the router's log
-            (`kubectl -n weft logs POD`, or `journalctl -u weft`) and start it again.
+            (`kubectl -n kube-system logs POD -c weft`, or `journalctl -u weft`) and start it again.
 
       - alert: WeftError
         # Every error of `weft status`: a stopped Docker plugin, a VIP without an owner, a split cluster, and so on.

@@ -70,9 +70,9 @@ for node in own other; do
  "status": {"conditions": [{"type": "Ready", "status": "True"}], "addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}
 END
 done
-kubectl -n weft run weft --image weft --overrides '{"spec": {"nodeName": "own", "serviceAccountName": "weft"}}'
-account pod "$(kubectl -n weft create token weft --bound-object-kind Pod --bound-object-name weft)"
-account unbound "$(kubectl -n weft create token weft)"
+kubectl -n kube-system run weft --image weft --overrides '{"spec": {"nodeName": "own", "serviceAccountName": "weft"}}'
+account pod "$(kubectl -n kube-system create token weft --bound-object-kind Pod --bound-object-name weft)"
+account unbound "$(kubectl -n kube-system create token weft)"
 
 peer='{"metadata": {"annotations": {"weft.dev/peer": "a"}}}'
 available='{"status": {"conditions": [{"type": "NetworkUnavailable", "status": "False"}]}}'

@@ -7,7 +7,7 @@
 #
 #   AWAY=600          this many seconds without an API server, in place of 15
 #   REPLACED=60       this many machines are replaced, in place of 3
-#   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own, and upgrades again
+#   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own and its manifest in weft.yaml, and upgrades again
 #   CASES=Cyclonus/^1 in the mode upstream, only the cases that match this pattern of `go test -run`
 #   WEFT_TIMED=1      enforces wall-clock limits; otherwise times are only printed
 #
@@ -20,7 +20,8 @@ target=${CARGO_TARGET_DIR:-$root/target}
 image_file=${WEFT_IMAGE:-$target/image/weft.tar}
 # shellcheck disable=SC2034 # the checks use it
 programs=$target/debug
-namespace=weft
+chart=$root/examples/daemonset
+namespace=kube-system
 # The timeout in seconds for steps whose duration is not under test.
 TIMEOUT=180
 passed=0 failed=0
@@ -34,12 +35,14 @@ ours() { kubectl -n "$namespace" "$@"; }
 on() { cluster in "$@"; }
 pod() { kubectl exec -i "$1" -- "${@:2}"; }
 address() { kubectl get pod "$@" -o 'jsonpath={.status.podIP}'; }
-router() { ours get pods -l app.kubernetes.io/name=weft --field-selector "spec.nodeName=$1" -o name; }
+routers() { ours get pods -l app.kubernetes.io/name=weft "$@"; }
+router() { routers --field-selector "spec.nodeName=$1" -o name; }
 weft() { ours exec "$(router "$1")" -c weft -- weft "${@:2}"; } # NODE WORD...
 nodes() { kubectl get nodes -o 'jsonpath={.items[*].metadata.name}'; }
 apply() { sed "s/\$SERVICES/$SERVICES/" "$@" | kubectl apply -f -; } # [FILE]
 ready() { kubectl wait --for=condition=Ready --timeout="${TIMEOUT}s" "$@"; }
-rolled_out() { ours rollout status --timeout=$((2 * TIMEOUT))s daemonset/weft; }
+has_no_old_pod() { jq -ne 'input | all(.items[]; .metadata.deletionTimestamp == null)' <<<"$(routers -o json)" >/dev/null; }
+rolled_out() { ours rollout status --timeout=$((2 * TIMEOUT))s daemonset/weft && soon has_no_old_pod; }
 encrypts() { [ "$mode" != clear ] && [ "$mode" != native ]; } # are frames between nodes encrypted?
 in_time() { [ -z "${WEFT_TIMED:-}" ] || jq -ne "$1" >/dev/null; } # CONDITION about measured times
 says() { grep -F -- "$1" <<<"$("${@:2}" 2>&1)"; }               # TEXT COMMAND...: whether it fails or not
@@ -98,7 +101,7 @@ basics() {
   holds "a pod waits for a policy that its node has not heard of" unheard_policy
   holds "a pod on a new node waits while the API server refuses the list of policies" refused_list
   if encrypts; then
-    holds "a rolling update breaks no stream, and pods talk again within a second of each start" update 1 200
+    holds "a rolling update breaks no stream, and pauses traffic for at most 0.5 s" update 0.5 100
   else
     holds "a rolling update costs pods nothing" update 0.2 0
   fi
@@ -107,13 +110,14 @@ basics() {
 faults() {
   holds "a node that no other router reaches stays ready, starts pods, and joins again" cut_off
   if encrypts; then
-    holds "a killed router breaks no stream, and pods talk again within a second of its next start" killed 1 100
+    holds "five kills of a router break no stream, and cost at most 1 s each" killed 1 500
   else
     holds "a killed router costs pods nothing" killed 0.2 0
   fi
   if [ -n "${BEFORE:-}" ]; then
-    holds "the same for a change to the build before" exchanged "$BEFORE" 1 200
-    holds "and for the update from it" exchanged "$image_file" 1 200
+    # That manifest may stop the old router first.
+    holds "a change to the build before breaks no stream" exchanged "$BEFORE" "${BEFORE%.tar}.yaml" 5 1000
+    holds "the update from it pauses traffic for at most 0.5 s" exchanged "$image_file" "$chart/weft.yaml" 0.5 100
   fi
   holds "a pod with the annotation waits for the address of its predecessor, and gets it" annotated_pod
   holds "the node that holds the address of a service loses its power: answers within 1 s" owner_dies
@@ -158,6 +162,7 @@ checks() ( # in a shell of its own, so that the next mode does not inherit these
     crowd) three_nodes && holds "no new pod sends a forbidden packet while the API server is slow and refuses" crowd "${CROWD:-500}" ;;
     ipvs) ipvs_checks ;;
     helm) chart_checks ;;
+    rollout) three_nodes && rollout_checks ;;
     two-clusters) two_clusters_checks ;;
     upstream) upstream_checks ;;
     overlap) range_checks ;;

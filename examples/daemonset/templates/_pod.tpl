@@ -4,27 +4,18 @@
   {{- $pod := .template.spec -}}
   {{- $image := printf "%s:%v" $values.image.repository $values.image.tag -}}
   {{- with $values.image.digest -}}{{- $image = printf "%s@%s" $image . -}}{{- end -}}
-  {{- $mesh := int (default 6783 .settings.WEFT_PORT) -}}
-  {{- $metrics := int (regexFind "[0-9]+$" (default "6782" .settings.WEFT_METRICS)) -}}
-  {{- if not $metrics -}}{{- fail "settings.WEFT_METRICS must end with a port, which the kubelet's probes use" -}}{{- end -}}
-  {{- $ports := dict "metrics" $metrics "mesh" $mesh "sleeve" $mesh "vxlan" (int (default (add1 $mesh) .settings.WEFT_VXLAN_PORT)) -}}
 
   {{- /* Routers read their settings only at startup, so a checksum annotation triggers a rollout. */ -}}
-  {{- $_ := set .template.metadata "annotations" (dict "weft.dev/settings" (toJson .settings | sha256sum)) -}}
+  {{- $_ := set .template.metadata "annotations" (merge (dict "weft.dev/settings" (toJson .settings | sha256sum)) (default dict $values.podAnnotations)) -}}
   {{- $_ = set $pod "nodeSelector" $values.nodeSelector -}}
+  {{- if hasKey $values "tolerations" -}}{{- $_ = set $pod "tolerations" $values.tolerations -}}{{- end -}}
+  {{- with $values.affinity -}}{{- $_ = set $pod "affinity" . -}}{{- end -}}
   {{- with $values.imagePullSecrets -}}{{- $_ = set $pod "imagePullSecrets" . -}}{{- end -}}
 
   {{- range $container := concat $pod.containers (default list $pod.initContainers) -}}
     {{- $_ = set $container "image" $image -}}
     {{- $_ = set $container "imagePullPolicy" $values.image.pullPolicy -}}
     {{- $_ = set $container "resources" (dig $container.name dict (default dict $values.resources)) -}}
-    {{- range $port := $container.ports -}}
-      {{- $_ = set $port "containerPort" (get $ports $port.name) -}}
-      {{- $_ = set $port "hostPort" (get $ports $port.name) -}}
-    {{- end -}}
-    {{- range $probe := pick $container "startupProbe" "livenessProbe" "readinessProbe" -}}
-      {{- $_ = set $probe.httpGet "port" $metrics -}}
-    {{- end -}}
   {{- end -}}
 
   {{- range $volume := $pod.volumes -}}

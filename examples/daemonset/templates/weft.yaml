@@ -1,4 +1,4 @@
-{{- /* Renders the chart's top-level weft.yaml with the values applied, omitting the Namespace object. */ -}}
+{{- /* Renders the chart's top-level weft.yaml with the values applied. */ -}}
 {{- $settings := dict -}}
 {{- range $name, $value := .Values.settings -}}
   {{- if kindIs "float64" $value -}}{{- $value = int64 $value -}}{{- end -}}
@@ -8,18 +8,21 @@
 
 {{- range $text := splitList "\n---\n" (.Files.Get "weft.yaml") -}}
   {{- if and $.Values.uninstall (eq (fromYaml $text).kind "DaemonSet") -}}
-    {{- $text = $.Files.Get "uninstall.yaml" -}}
+    {{- $text = last (splitList "\n---\n" ($.Files.Get "uninstall.yaml")) -}}
   {{- end -}}
-  {{- $text = replace "namespace: weft" (printf "namespace: %q" $.Release.Namespace) $text -}}
-  {{- $text = replace "serviceaccount:weft:" (printf "serviceaccount:%s:" $.Release.Namespace) $text -}}
+  {{- $text = replace "namespace: kube-system" (printf "namespace: %q" $.Release.Namespace) $text -}}
+  {{- $text = replace "serviceaccount:kube-system:" (printf "serviceaccount:%s:" $.Release.Namespace) $text -}}
   {{- $object := fromYaml $text -}}
   {{- if eq $object.kind "ConfigMap" -}}
     {{- $_ := set $object "data" $settings -}}
   {{- else if eq $object.kind "DaemonSet" -}}
+    {{- if and $.Values.updateStrategy (not $.Values.uninstall) -}}
+      {{- $_ := set $object.spec "updateStrategy" $.Values.updateStrategy -}}
+    {{- end -}}
     {{- include "weft.pod" (dict "template" $object.spec.template "values" $.Values "settings" $settings) -}}
   {{- end -}}
   {{- $needs := ternary (get $admissionPolicyNeeds $object.metadata.name) ">=1.0.0-0" (hasPrefix "ValidatingAdmissionPolicy" $object.kind) -}}
-  {{- if and (ne $object.kind "Namespace") (semverCompare $needs $.Capabilities.KubeVersion.Version) }}
+  {{- if semverCompare $needs $.Capabilities.KubeVersion.Version }}
 ---
 {{ toYaml $object }}
   {{- end -}}

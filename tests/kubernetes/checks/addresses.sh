@@ -37,7 +37,7 @@ balancers() {
 }
 
 token_is_limited() { # (kubectl reads a service first, so it needs a group.)
-  local write=(kubectl --as=system:serviceaccount:weft:weft --as-group=system:masters patch service --subresource=status --dry-run=server)
+  local write=(kubectl "--as=system:serviceaccount:$namespace:weft" --as-group=system:masters patch service --subresource=status --dry-run=server)
   local address
   for address in $LAN.49 $LAN.54 8.8.8.8 $LAN6:1; do
     says 'to addresses in WEFT_SERVICE_POOL' "${write[@]}" any -p "status: {loadBalancer: {ingress: [{ip: '$address'}]}}" || return 1

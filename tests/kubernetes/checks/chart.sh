@@ -1,15 +1,14 @@
 # The Helm chart, with the real helm.
 
 helm() { cluster helm -n "$namespace" "$@"; }
-chart=$root/examples/daemonset
 
-objects() { # prints the objects on stdin in normal form, without the fields that only the chart or only the manifest has
+objects() { # prints the objects on stdin in normal form, without the fields that only the chart has
   kubectl create --dry-run=client -o json -f - |
-    jq -sS 'map(select(.kind != "Namespace") | del(.spec.template.metadata.annotations)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
+    jq -sS 'map(del(.spec.template.metadata.annotations)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
 }
 
 renders_the_manifest() {
-  local namespace=weft manifest
+  local namespace=kube-system manifest
   manifest=$(objects <"$chart/weft.yaml") && helm lint --strict "$chart" &&
     diff <(echo "$manifest") <(helm template weft "$chart" --kube-version=1.31.0 | objects) &&
     diff <(echo "$manifest") <(kubectl kustomize "$chart" | objects) &&
@@ -23,11 +22,15 @@ helm_install() { # the tag does not exist, so only the digest can find the image
   kubectl label nodes --all network=weft &&
     helm install weft "$chart" --create-namespace --set "image.repository=weft.invalid/by-digest,image.tag=1,image.digest=$digest" \
       --set "cni.binDir=$CNI_BIN,cni.confDir=$CNI_CONF,imagePullSecrets[0].name=registry" \
-      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi &&
+      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi,podAnnotations.team=network \
+      --set "tolerations[0].operator=Exists,updateStrategy.rollingUpdate.maxSurge=1" \
+      --set-json 'affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution=[{"weight": 1, "preference": {}}]' &&
     create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" && ready pod/near pod/far &&
     soon pod near curl -fsS -m 2 http://far/hostname &&
     soon has_range "$PODS" && ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
-      and .containers[1].resources.limits.memory == "200Mi"'
+      and .containers[1].resources.limits.memory == "200Mi"' &&
+    ours get daemonset weft -o json | jq -e '.spec | .updateStrategy.rollingUpdate.maxSurge == 1 and (.template |
+      .metadata.annotations.team == "network" and .spec.tolerations == [{operator: "Exists"}] and .spec.affinity.nodeAffinity != null)'
 }
 
 is_limited() { # the admission policy must know the account in this namespace. (kubectl reads a node first, so it needs a group.)
@@ -43,21 +46,22 @@ metrics_at() { on node1 curl -fsS -m 2 "http://127.0.0.1:$1/readyz" && on node2 
 helm_upgrade() { # a setting changes, and changes back
   traffic
   helm upgrade weft "$chart" --reuse-values --set settings.WEFT_METRICS=127.0.0.1:6792 && rolled_out && soon metrics_at 6792 &&
-    helm rollback weft && rolled_out && soon metrics_at 6782 && arrived 1 400
+    helm rollback weft && rolled_out && soon metrics_at 6782 && arrived 0.5 200
 }
 
-is_stuck() { # one router has been replaced, and crashes
+is_stuck() { # one node has a new pod, which crashes
   ours get pods -o json | jq -e 'any(.items[].status.containerStatuses[]?; .restartCount > 1)' >/dev/null &&
-    [ "$(ours get daemonset weft -o 'jsonpath={.status.updatedNumberScheduled}')" = 1 ]
+    has_one_new_pod
 }
 
 helm_bad_upgrade() { # no router starts with this setting
+  traffic
   helm upgrade weft "$chart" --reuse-values --set settings.WEFT_MTU=large && soon is_stuck &&
-    helm rollback weft && rolled_out && soon pod near curl -fsS -m 2 http://far/hostname
+    helm rollback weft && rolled_out && arrived 0.5 0
 }
 
 helm_uninstall() { # as README says
-  helm upgrade weft "$chart" --reuse-values --set uninstall=true && rolled_out && helm uninstall weft && nothing_left
+  helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out && helm uninstall weft && nothing_left
 }
 
 chart_checks() {
@@ -65,7 +69,7 @@ chart_checks() {
   holds "helm lint finds nothing, and the chart and the kustomize base render the manifest" renders_the_manifest
   holds "helm installs an image by its digest into a new namespace, with other values" helm_install || return
   holds "the token of weft-kube is limited there, too" soon is_limited
-  holds "an upgrade and its rollback reach every router, and break no stream" helm_upgrade
-  holds "a bad upgrade stops at the first node, and a rollback repairs that" helm_bad_upgrade
+  holds "an upgrade and its rollback reach every router, and pause traffic for at most 0.5 s" helm_upgrade
+  holds "a bad upgrade stops at the first node, and costs nothing" helm_bad_upgrade
   holds "the chart leaves nothing behind" helm_uninstall
 }

@@ -3,7 +3,7 @@
 has_joined() { kubectl wait --for=condition=NetworkUnavailable=false --timeout="${TIMEOUT}s" node "$@"; } # NODE...
 
 remove_node() { # NODE: powers it off and deletes its objects
-  cluster gone "$1" && kubectl delete node "$1" && ours delete pod --force --field-selector "spec.nodeName=$1"
+  cluster gone "$1" && kubectl delete node "$1" && ours delete pod -l app.kubernetes.io/name=weft --force --field-selector "spec.nodeName=$1"
 }
 
 has_nothing() { # NODE: do the routers of both other nodes say that it owns no addresses?
@@ -19,7 +19,7 @@ deleted() { # its machine is gone as well. The two remaining routers reclaim its
 }
 
 has_router() { # NODE: has Kubernetes created one for it?
-  ours get pod --field-selector "spec.nodeName=$1" -o name | grep .
+  router "$1" | grep .
 }
 
 returned() { # the same machine again, under the same name and with its old disk. Kubernetes' controllers may create its router more

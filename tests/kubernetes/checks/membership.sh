@@ -12,9 +12,9 @@ record_returns() { # as after an upgrade from a version without it
   id=$(id_on node1) && ours delete configmap weft-cluster && soon says "$id" recorded_id && is_in "$id" node2
 }
 
-deleted_namespace() { # and a new installation, with a new secret
+reinstalled() { # with a new secret
   local id before
-  id=$(recorded_id) && before=$(address far) && kubectl delete namespace "$namespace" --timeout="${TIMEOUT}s" &&
+  id=$(recorded_id) && before=$(address far) && delete_all && soon says "No resources" routers &&
     manifest | kubectl apply -f - && create_secret && rolled_out && soon says "$id" recorded_id && is_in "$id" node2 &&
     soon reaches_near far && [ "$(address far)" = "$before" ]
 }
@@ -72,7 +72,7 @@ scaled_to_zero() { # the routers of all nodes are replaced by that of a new one
 
 membership_checks() {
   holds "a running cluster records its ID again" record_returns
-  holds "a cluster keeps its ID and its pods if the namespace is deleted and installed again" deleted_namespace
+  holds "a cluster keeps its ID and its pods if all objects are deleted and installed again" reinstalled
   holds "a node of another cluster joins if it has no pods, and otherwise takes none" other_cluster
   holds "a majority of new nodes behind a closed port founds no second cluster" closed_port
   holds "a cluster that was scaled to zero is founded again" scaled_to_zero

@@ -1,11 +1,11 @@
 # Installs Weft from its manifest, checks pod and node traffic, and uninstalls it.
 
 with_dirs() { # FILE: as examples/daemonset/README.md says for a distribution with non-standard directories
-  sed -e "s|path: /opt/cni/bin|path: $CNI_BIN|" -e "s|path: /etc/cni/net.d|path: $CNI_CONF|" "$root/examples/daemonset/$1"
+  sed -e "s|path: /opt/cni/bin|path: $CNI_BIN|" -e "s|path: /etc/cni/net.d|path: $CNI_CONF|" "$1"
 }
 
 manifest() { # without the setting that names the secret's file, nothing is encrypted. There, all routers also have a list of peers
-  with_dirs weft.yaml | sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" | case $mode in
+  with_dirs "$chart/weft.yaml" | sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" | case $mode in
     encrypted) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_THREADS: "4"|' ;; # as on a node with four CPUs
     clear) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"|' ;; # this is the first node itself
     native) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"\n  WEFT_NATIVE_ROUTING: "eth0"|' ;;
@@ -97,6 +97,10 @@ nothing_left() {
   done
 }
 
-uninstalled() { # as README says
-  with_dirs uninstall.yaml | kubectl replace -f - && rolled_out && manifest | kubectl delete -f - && nothing_left
+delete_all() {
+  manifest | kubectl delete --ignore-not-found -f - && ours delete --ignore-not-found configmap/weft-cluster configmap/weft-range secret/weft
+}
+
+uninstalled() { # as docs/kubernetes.md says
+  with_dirs "$chart/uninstall.yaml" | kubectl replace --force --cascade=foreground -f - && rolled_out && delete_all && nothing_left
 }

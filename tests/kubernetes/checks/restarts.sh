@@ -1,32 +1,25 @@
-# Routers and the API server restart, while pings and TCP streams run from the pod near to the pod far.
+# Routers and the API server restart, while pings, requests and TCP streams run from the pod near to the pod far.
 
-ROUTER=":1A7F 0+:0000 0A" # a socket that listens on TCP 6783, in /proc/net/tcp
-
-traffic() { # starts a ping each 10 ms, and 20 streams of numbered lines
-  rm -f "$K"/now/absent.*
-  for node in node1 node2; do absence $node >/dev/null 2>&1 & done
+traffic() { # starts 20 streams of numbered lines, HTTP requests, and a ping each 10 ms. The pod third gets pings too, if it exists
+  local rate=10
+  [ -z "${WEFT_TIMED:-}" ] || rate=50
   pod far bash -c 'pkill -x nc; rm -f /tmp/in.*
     for port in {9001..9020}; do nc -l $port >/tmp/in.$port </dev/null 2>&1 & done
     until [ "$(netstat -ltn | grep -c ":90[0-2]")" = 20 ]; do sleep 0.1; done'
-  pod near bash -s "$(address far)" <<'SH'
-    pkill -x "nc|tail"
-    rm -f /tmp/stop
+  pod near bash -s "$(address far)" "$(address third --ignore-not-found)" $rate <<'SH'
+    pkill -x "nc|tail|ping|curl"
+    [ ! -e /tmp/writer ] || kill "$(cat /tmp/writer)"
+    rm -f /tmp/pings.*
     : >/tmp/lines
-    (while [ ! -e /tmp/stop ]; do echo $((line += 1)); sleep 0.05; done) >/tmp/lines </dev/null 2>&1 &
+    for line in {1..50000}; do echo $line; sleep 0.05; done >/tmp/lines </dev/null 2>&1 &
+    echo $! >/tmp/writer
     for port in {9001..9020}; do tail -f -n +1 /tmp/lines </dev/null 2>&1 | nc "$1" $port >/dev/null 2>&1 & done
-    ping -D -i 0.01 "$1" >/tmp/pings </dev/null 2>&1 &
+    for to in $1 $2; do ping -D -i 0.01 "$to" >"/tmp/pings.$to" </dev/null 2>&1 & done
+    curl -fs -m 2 --rate "$3/s" -w '%{stderr}%{exitcode}\n' "http://$1:8080/hostname?[1-100000]" 2>/tmp/requests >/dev/null </dev/null &
 SH
 }
 
-absence() { # NODE: records the longest time without a router there while the kubelet restarted it
-  on "$1" bash -c 'echo 0 >"$0"; most=0 last=${EPOCHREALTIME/./}
-    while [ -e "$0" ]; do
-      now=${EPOCHREALTIME/./}
-      grep -qE "$1" /proc/net/tcp /proc/net/tcp6 && last=$now
-      [ $((now - last)) -le $most ] || { most=$((now - last)); echo "0.000001 * $most" >"$0"; }
-      sleep 0.02
-    done' "$K/now/absent.$1" "$ROUTER"
-}
+has_enough_requests() { in_time "$(pod near grep -c . /tmp/requests) >= 2000" || ! sleep 3; }
 
 all_whole() { # has each stream carried all lines?
   local sum
@@ -35,21 +28,24 @@ all_whole() { # has each stream carried all lines?
   [ "$whole" = 20 ]
 }
 
-arrived() { # SILENCE LOST: stops the traffic. No stream may break, and outage and loss must be within these limits.
-# Encrypted traffic needs a router, so in that case the router's downtime does not count
-  local whole silence lost absent
-  absent=$(jq -n "[$(cat "$K"/now/absent.* | paste -sd,)] | max * 100 | round / 100")
-  rm "$K"/now/absent.*
-  pod near bash -c 'touch /tmp/stop; pkill -INT ping; sleep 0.5'
+arrived() { # SILENCE LOST: stops the traffic. No stream may break, and the pings to each pod must be within these limits.
+# With a limit of 0.5 s or less, no request may fail. Even a busy machine may add only 10 s
+  local whole silence lost requests failures
+  soon has_enough_requests || return 1
+  pod near bash -c 'kill "$(cat /tmp/writer)"; rm /tmp/writer; pkill -INT ping; pkill -x curl; sleep 0.5'
   soon all_whole # after a long outage, TCP's backoff is longer still
-  read -r silence lost < <(pod near cat /tmp/pings | awk -F '[][ =]' '
+  read -r silence lost < <(pod near sh -c 'cat /tmp/pings.*' | awk -F '[][ =]' '
+    function note(silent) { if (silent > most) most = silent }
+    /^PING/ { last = answered = 0 }
     # From the first ping without a reply to the next reply. While ping itself was starved of CPU, it sent nothing.
-    /bytes from/ { took = $13 / 1000; silent = last && $9 > last + 1 ? $2 - sent - 0.01 : took; if (silent > most) most = silent
+    /bytes from/ { took = $13 / 1000; note(!last ? ($9 - 1) * 0.01 + took : $9 > last + 1 ? $2 - sent - 0.01 : took)
       sent = $2 - took; last = $9; answered++ }
-    END { print most, last - answered }')
-  echo "= $whole of 20 streams whole, $lost pings lost, longest silence $silence s; longest time without a router $absent s"
-  encrypts || absent=0
-  [ "$whole" = 20 ] && in_time "$silence - $absent <= $1 and $lost - 100 * $absent <= $2"
+    /transmitted/ { note(($1 - last) * 0.01); if (last - answered > lost) lost = last - answered }
+    END { print most, lost + 0 }')
+  read -r requests failures < <(pod near awk '$1 { failed++ } END { print NR, failed + 0 }' /tmp/requests)
+  echo "= $whole of 20 streams whole, $lost pings lost, longest silence $silence s, $failures of $requests requests failed"
+  [ "$whole" = 20 ] && jq -ne "$silence <= $1 + 10 and $failures < $requests" >/dev/null &&
+    in_time "$silence <= $1 and $lost <= $2 and ($failures == 0 or $1 > 0.5)"
 }
 
 has_no_peer() { # NODE: does its router have no reachable peer?
@@ -79,17 +75,17 @@ NFT
   [ "$started$joined$before" = "00$after" ] && [[ $after = *True* ]]
 }
 
-killed() {
+kill_router() { on "$1" kill -KILL "$(on "$1" ss -Hlntp 'sport 6783' | sed -n '1s/.*pid=\([0-9]*\).*/\1/p')"; } # NODE
+
+killed() { # SILENCE LOST
+  local crash
   traffic
-  sleep 1
-  local id
-  id=$(ours get pods --field-selector spec.nodeName=node1 \
-    -o 'jsonpath={.items[0].status.containerStatuses[?(@.name=="weft")].containerID}')
-  on node1 ctr -n k8s.io task kill -s SIGKILL "${id#containerd://}"
-  sleep 1
-  soon on node1 grep -qE "$ROUTER" /proc/net/tcp /proc/net/tcp6
-  sleep 2
-  arrived "$@"
+  for crash in {1..5}; do
+    sleep 2
+    kill_router node1 && soon says "weft_router_crashes_total $crash" on node1 curl -sS -m 2 http://127.0.0.1:6782/metrics &&
+      soon pod near ping -c 1 -W 1 "$(address far)" || return 1
+  done
+  soon says "SIGKILL)), which is crash" ours describe "$(router node1)" && arrived "$@"
 }
 
 alone() { # without the API server, pods stay connected, and a node starts a static pod
@@ -103,18 +99,17 @@ alone() { # without the API server, pods stay connected, and a node starts a sta
   ready node --all && arrived 1 5 && return $started
 }
 
-update() {
+update() { # SILENCE LOST
   traffic
-  ours rollout restart daemonset/weft && rolled_out
-  arrived "$@"
+  ours rollout restart daemonset/weft && rolled_out && arrived "$@"
 }
 
-exchanged() { # IMAGE.tar SILENCE LOST: replaces the running build with this one
+exchanged() { # IMAGE.tar MANIFEST SILENCE LOST: replaces the running build with this one
   local name
   name=$(tar -xOf "$1" manifest.json | jq -r '.[0].RepoTags[0]')
   cluster load "$1" && traffic
-  ours set image daemonset/weft "*=$name" && rolled_out
-  arrived "${@:2}"
+  with_dirs "$2" | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
+    jq 'select(.kind == "DaemonSet") | del(.metadata.namespace)' | ours apply -f - && rolled_out && arrived "${@:3}"
 }
 
 secret() { # LINE...: replaces the Secret
@@ -130,15 +125,15 @@ all_use() { # SECRET: does every router use it, and no other? --key-file takes o
   done
 }
 
-router_ids() { ours get pods -o 'jsonpath={.items[*].status.containerStatuses[?(@.name=="weft")].containerID}'; }
+router_ids() { routers -o 'jsonpath={.items[*].status.containerStatuses[?(@.name=="weft")].containerID}'; }
 
 replaced_secret() { # each kubelet delivers it at a time of its own
   local new before figure followed=0
   new=$("$programs/weft" secret generate)
-  before=$(router_ids)
+  before=$(incarnations)
   traffic
   secret "$new" && soon all_use "$new" || followed=1
-  figure=$(arrived 1 0) && [ $followed = 0 ] && [[ $figure = *", 0 pings lost"* ]] && [ "$(router_ids)" = "$before" ] &&
+  figure=$(arrived 1 0) && [ $followed = 0 ] && [[ $figure = *", 0 pings lost"* ]] && [ "$(incarnations)" = "$before" ] &&
     ours delete "$(router node2)" && rolled_out && soon all_use "$new" && soon pod near ping -c 1 -W 1 "$(address far)"
   local result=$?
   echo "$figure"

@@ -135,7 +135,7 @@ fn encryption(known: &[(&str, &Status)]) -> Outcome {
         "encryption-agreed",
         "all routers have a secret, or none has",
         failures,
-        "Routers read a new secret only when their pods restart: 'kubectl -n weft rollout restart daemonset weft'.",
+        "Routers read a new secret only when their pods restart: 'kubectl -n kube-system rollout restart daemonset weft'.",
     )
 }
 
