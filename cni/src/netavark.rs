@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames, Status,
+    ApiError, network_name, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames, Status,
 };
 
 use crate::{Document, error::Error, system::System, verbs};
@@ -90,7 +90,7 @@ impl Container {
                 Registration::ALIAS_LIMIT
             )));
         }
-        Ok(names)
+        Ok(names.confine_except(&[Some(&self.container_name), short_id]))
     }
 
     fn request(&self, netns: &str, names: Vec<String>) -> Result<CniAdd, Error> {
@@ -151,10 +151,14 @@ pub(crate) fn run(
 fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result<Value, Error> {
     let names = container.names()?;
     let add = container.request(netns, Vec::from_iter(names.full))?;
-    let registration = Registration { aliases: names.aliases, ..Registration::default() };
-    let register = Request::Register { id: container.container_id.clone(), registration };
+    let registration = Registration {
+        aliases: names.aliases,
+        network: container.network.name.as_deref().map(network_name),
+        network_only: names.network_only,
+        ..Registration::default()
+    };
     loop {
-        match attach(&add, &register, system) {
+        match attach(&add, &registration, system) {
             Err(error) if error.code == Error::try_again("").code && system.wait_for_router() => {}
             Err(error) => return Err(error),
             Ok((attached, status)) => {
@@ -167,7 +171,7 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
 
 fn attach(
     add: &CniAdd,
-    register: &Request,
+    registration: &Registration,
     system: &mut impl System,
 ) -> Result<(CniAttached, Box<Status>), Error> {
     let namespace = system.open(&add.netns)?;
@@ -183,12 +187,17 @@ fn attach(
         ));
     }
     let attached = verbs::attach(system, add.clone(), namespace)?;
-    if let Err(error) = system.send(register) {
+    if let Err(error) = register(&name.container, registration, system) {
         // netavark does not tear down a network whose setup has failed.
         verbs::remove(system, &PendingOperation::Del(name.clone()))?;
         return Err(error.into());
     }
     Ok((attached, status))
+}
+
+fn register(id: &str, registration: &Registration, system: &mut impl System) -> Result<Response, ApiError> {
+    let mut send = |registration| system.send(&Request::Register { id: id.to_owned(), registration });
+    send(registration.clone()).or_else(|refusal| send(registration.for_older_router(&refusal).ok_or(refusal)?))
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.

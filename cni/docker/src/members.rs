@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use weft_api::{
-    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, container_name, dns_name,
+    Attachment, ContainerLabels, DNS_ADDRESS, Health, RuntimeNames, network_name, project_namespace,
     selectable_labels,
 };
 
@@ -19,6 +19,7 @@ pub(crate) use options::Neighbours;
 
 /// The label in which Compose records the project of a container.
 const PROJECT: &str = "com.docker.compose.project";
+const SERVICE: &str = "com.docker.compose.service";
 
 /// How long Docker must not list a container that it has listed before, until its attachment is removed.
 const GONE_AFTER: Duration = Duration::from_secs(1);
@@ -221,15 +222,19 @@ impl Container {
         let short_id = self.id.get(..12);
         let hostname = Some(hostname.as_str()).filter(|name| !name.is_empty() && Some(*name) != short_id);
         let qualified = hostname.filter(|_| !domain.is_empty()).map(|name| format!("{name}.{domain}"));
-        let own = [qualified.as_deref(), hostname, Some(self.name.trim_start_matches('/'))];
+        let name = Some(self.name.trim_start_matches('/'));
+        let own = [qualified.as_deref(), hostname, name];
         let others = connection.aliases.iter().chain(&connection.dns_names).flatten().map(String::as_str);
         let others = short_id.into_iter().chain(others);
-        Some(RuntimeNames::new(own.into_iter().flatten(), others, self.namespace().as_deref()))
+        let namespace = self.namespace();
+        let service = self.label(SERVICE).filter(|_| namespace.is_some());
+        let names = RuntimeNames::new(own.into_iter().flatten(), others, namespace.as_deref());
+        Some(names.confine_except(&[name, short_id, service]))
     }
 
-    /// Returns the name of the network of the endpoint `of`, as in [`Self::names`], if that is a DNS name.
+    /// Returns the name of the network of the endpoint `of`, as in [`Self::names`].
     pub(crate) fn network(&self, of: &str) -> Option<String> {
-        dns_name(self.connection(of)?.0)
+        Some(network_name(self.connection(of)?.0))
     }
 
     fn connection(&self, of: &str) -> Option<(&String, &Connection)> {
@@ -298,12 +303,13 @@ impl Container {
         [self.settings.sandbox.clone(), format!("/proc/{}/ns/net", self.state.pid).into()]
     }
 
-    /// Returns the container's Compose project. A project name that is not a DNS label is replaced by its FNV-1a hash.
+    fn label(&self, key: &str) -> Option<&str> {
+        self.config.labels.as_ref()?.get(key).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the namespace of the container's Compose project.
     fn namespace(&self) -> Option<String> {
-        let project = self.config.labels.as_ref()?.get(PROJECT)?;
-        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-        let hashed = || format!("project-{:016x}", project.bytes().fold(0xcbf2_9ce4_8422_2325, step));
-        Some(container_name(project).unwrap_or_else(hashed))
+        self.label(PROJECT).map(project_namespace)
     }
 }
 
@@ -384,6 +390,7 @@ mod tests {
         let names = container.names("docker/e1").unwrap();
         assert_eq!(Vec::from_iter(names.full), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
         assert_eq!(names.aliases, ["shop-web-1", "web.example"]);
+        assert!(names.network_only.contains(&"web".into()) && !names.network_only.contains(&"shop-web-1".into()));
         assert_eq!(container.network("docker/e1").unwrap(), "shop_default");
     }
 

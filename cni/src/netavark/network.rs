@@ -27,6 +27,7 @@ const REFUSED: [(&str, &str, &str); 9] = [
 /// The fields of a network that the plugin uses.
 #[derive(Deserialize)]
 pub(super) struct Network {
+    pub(super) name: Option<String>,
     pub(super) dns_enabled: bool,
     subnets: Option<Vec<Subnet>>,
     options: Option<BTreeMap<String, String>>,

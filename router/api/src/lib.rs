@@ -71,7 +71,7 @@ pub use membership::{
 };
 pub use names::{
     DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
-    container_name, default_name, dns_name, full_name, parse_full_name, split_name,
+    container_name, default_name, dns_name, full_name, network_name, parse_full_name, project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies};

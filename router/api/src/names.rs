@@ -10,7 +10,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 pub use weft_policy::DNS_ADDRESS;
 
-use crate::{Attachment, Health};
+use crate::{ApiError, Attachment, Health};
 
 /// The domain of the containers' names: the container `web` is `web.weft.internal`.
 pub const DNS_DOMAIN: &str = "weft.internal";
@@ -38,6 +38,9 @@ pub struct Registration {
     pub aliases: Vec<String>,
     /// The name of the runtime's network. The containers of one network resolve each other's names across namespaces.
     pub network: Option<String>,
+    /// Those of the full names that are host names or aliases, and so stay inside `network`. They lack the namespace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub network_only: Vec<String>,
     /// Whether the container should get new clients.
     pub health: Health,
     /// Whether all networks of the container are internal. The router then forwards none of its DNS queries.
@@ -48,6 +51,11 @@ pub struct Registration {
 impl Registration {
     /// The most aliases that a container can have.
     pub const ALIAS_LIMIT: usize = 256;
+
+    /// Returns what to send instead after `refusal`, if that comes from a router that does not know `network_only`.
+    pub fn for_older_router(&self, refusal: &ApiError) -> Option<Self> {
+        refusal.message.contains("`network_only`").then(|| Self { network_only: Vec::new(), ..self.clone() })
+    }
 }
 
 /// All that a runtime calls a container, divided by how the router learns it.
@@ -57,6 +65,8 @@ pub struct RuntimeNames {
     pub full: BTreeSet<String>,
     /// See [`Registration::aliases`].
     pub aliases: Vec<String>,
+    /// See [`Registration::network_only`].
+    pub network_only: Vec<String>,
     /// The names that are no DNS names, or exceed the limits.
     pub unusable: BTreeSet<String>,
 }
@@ -89,6 +99,29 @@ impl RuntimeNames {
         names.unusable.extend(names.aliases.drain(names.aliases.len().min(Registration::ALIAS_LIMIT)..));
         names
     }
+
+    /// Confines all full names to the container's network, except these: its name, its ID and its service.
+    #[must_use]
+    pub fn confine_except(mut self, proper: &[Option<&str>]) -> Self {
+        let is_proper = |name: &str| proper.iter().flatten().any(|proper| proper.eq_ignore_ascii_case(name));
+        let short = self.full.iter().map(|full| split_name(full).0);
+        self.network_only = short.filter(|name| !is_proper(name)).map(str::to_owned).collect();
+        self
+    }
+}
+
+/// Returns the value of [`Registration::network`] for a runtime's network. A name that is no DNS name is hashed.
+pub fn network_name(network: &str) -> String {
+    dns_name(network).unwrap_or_else(|| format!("network-{:016x}", fnv1a(network)))
+}
+
+/// Returns the namespace of a Compose project. A name that is no DNS label is hashed.
+pub fn project_namespace(project: &str) -> String {
+    container_name(project).unwrap_or_else(|| format!("project-{:016x}", fnv1a(project)))
+}
+
+fn fnv1a(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// Returns a domain name in lowercase and without a final dot. `None` unless it has at most 253 bytes, in labels of 1

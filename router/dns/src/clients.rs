@@ -21,7 +21,7 @@ pub struct Client {
     pub spoof_check: bool,
     /// The container's namespace (such as its Compose project), in which queried names are looked up first.
     pub namespace: Option<String>,
-    /// The name of the container's Docker network.
+    /// The name of the container's Docker or Podman network.
     pub network: Option<String>,
     /// Whether the container's names are still pending from Docker. Until they arrive, the container's namespace is
     /// unknown.

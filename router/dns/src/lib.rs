@@ -35,6 +35,7 @@ mod io;
 mod lookup;
 mod resolvers;
 mod reverse;
+mod scope;
 mod slots;
 mod zone;
 
@@ -43,5 +44,6 @@ pub use answer::{Reply, Transport, failure, reply};
 pub use clients::{Client, Clients};
 pub use io::{Event, NameServer, container_resolv_conf};
 use resolvers::resolvers;
+pub use scope::{Directory, Scope};
 use slots::Slots;
-pub use zone::{Named, Scope, Zone};
+pub use zone::{Named, Zone};

@@ -8,14 +8,7 @@ use ipnet::IpNet;
 use weft_api::{DNS_DOMAIN, Registration, best_name_first, dns_name, full_name, split_name};
 use weft_gossip::PeerName;
 
-use super::reverse;
-
-/// The top-level domains that no namespace may shadow for other namespaces, besides the two-letter country codes: those of
-/// RFC 1591, `arpa`, and those that private networks use (RFC 6762, appendix G).
-const PROTECTED_DOMAINS: [&str; 15] = [
-    "com", "edu", "gov", "int", "mil", "net", "org", "arpa", "local", "intranet", "internal", "private",
-    "corp", "home", "lan",
-];
+use super::{Directory, Scope, reverse};
 
 /// A container that has DNS names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,47 +42,25 @@ impl Named {
         Some(format!("ip-{}", self.addresses.first()?).replace(['.', ':'], "-"))
     }
 
-    fn keys(&self) -> Vec<Key> {
-        let network = self.registration.network.as_deref().map(Realm::Network);
-        let realms = [Realm::namespace(self.namespace())].into_iter().chain(network);
-        realms.flat_map(|realm| self.short_names().into_iter().map(move |name| realm.key(name))).collect()
+    /// Returns the name of the container's network.
+    #[must_use]
+    pub fn network(&self) -> Option<&str> {
+        self.registration.network.as_deref()
+    }
+
+    /// Returns the scope of the container's own queries.
+    #[must_use]
+    pub fn scope(&self) -> Scope<'_> {
+        Scope { namespace: self.namespace(), network: self.network() }
+    }
+
+    /// Whether the container has this name outside its network too.
+    pub(super) fn is_called(&self, name: &str) -> bool {
+        self.names.iter().any(|full| split_name(full).0 == name)
+            && self.registration.network_only.iter().all(|alias| alias != name)
     }
 }
 
-/// Where a client's names are looked up.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Scope<'a> {
-    /// The client's namespace.
-    pub namespace: Option<&'a str>,
-    /// The name of the client's Docker network.
-    pub network: Option<&'a str>,
-}
-
-/// A set of containers within which a name is shared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Realm<'a> {
-    Default,
-    Namespace(&'a str),
-    Network(&'a str),
-}
-
-impl<'a> Realm<'a> {
-    fn namespace(namespace: Option<&'a str>) -> Self {
-        namespace.map_or(Self::Default, Self::Namespace)
-    }
-
-    fn key(self, name: &str) -> Key {
-        let parts = match self {
-            Self::Default => ["u", "", " ", name],
-            Self::Namespace(namespace) => ["g", namespace, " ", name],
-            Self::Network(network) => ["n", network, " ", name],
-        };
-        parts.concat().into()
-    }
-}
-
-/// A realm and a name without its namespace, in one allocation.
-type Key = Box<str>;
 /// The containers that have a name or an address.
 type Holders = Vec<Arc<Named>>;
 
@@ -99,7 +70,9 @@ pub struct Zone {
     /// The ranges of the containers' addresses.
     ranges: Vec<IpNet>,
     of_peer: BTreeMap<PeerName, Vec<Arc<Named>>>,
-    by_name: BTreeMap<Key, Holders>,
+    /// By name or alias, without the namespace.
+    by_name: BTreeMap<Box<str>, Holders>,
+    by_namespace: BTreeMap<Box<str>, Holders>,
     /// Two hosts announce the same address while it moves.
     by_address: BTreeMap<IpAddr, Holders>,
 }
@@ -131,12 +104,14 @@ impl Zone {
         let mut gone: BTreeMap<_, _> = before.map(|old| (Arc::as_ptr(&old), old)).collect();
         for new in &containers {
             if gone.remove(&Arc::as_ptr(new)).is_none() {
-                new.keys().into_iter().for_each(|key| insert(&mut self.by_name, key, new));
+                new.short_names().into_iter().for_each(|name| insert(&mut self.by_name, name.into(), new));
+                new.namespace().into_iter().for_each(|name| insert(&mut self.by_namespace, name.into(), new));
                 new.addresses.iter().for_each(|address| insert(&mut self.by_address, *address, new));
             }
         }
         for old in gone.values() {
-            old.keys().iter().for_each(|key| remove(&mut self.by_name, key, old));
+            old.short_names().into_iter().for_each(|name| remove(&mut self.by_name, &name.into(), old));
+            old.namespace().into_iter().for_each(|name| remove(&mut self.by_namespace, &name.into(), old));
             old.addresses.iter().for_each(|address| remove(&mut self.by_address, address, old));
         }
         if !containers.is_empty() {
@@ -148,55 +123,38 @@ impl Zone {
         self.by_address.get(&address).into_iter().flatten().map(Arc::as_ref)
     }
 
-    fn named(&self, realm: Realm<'_>, name: &str) -> Option<Vec<&Named>> {
-        let holders = self.by_name.get(&realm.key(name)).into_iter().flatten();
-        let mut found: Vec<&Named> = holders.map(Arc::as_ref).collect();
-        if let Some(address) = address_in(name).filter(|_| realm == Realm::Default) {
-            found.extend(
-                self.at(address).filter(|container| container.address_name().as_deref() == Some(name)),
-            );
-        }
+    /// Looks up a name such as `ip-10-32-0-7`.
+    fn by_address_name(&self, name: &str) -> Option<Vec<&Named>> {
+        let holders = self.at(address_in(name)?);
+        let found: Vec<&Named> = holders.filter(|holder| holder.address_name().as_deref() == Some(name)).collect();
         (!found.is_empty()).then_some(found)
-    }
-
-    /// Looks up `NAME.NAMESPACE`.
-    fn qualified(&self, name: &str) -> Option<Vec<&Named>> {
-        let (name, namespace) = name.rsplit_once('.')?;
-        self.named(Realm::namespace(Some(namespace)), name)
-    }
-
-    /// Looks up a name in the client's namespace, and then among the containers without a namespace.
-    fn nearby(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        self.named(Realm::namespace(scope.namespace), name).or_else(|| self.named(Realm::Default, name))
     }
 
     /// Looks up the part of a name before [`DNS_DOMAIN`].
     fn in_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        self.qualified(name).or_else(|| self.nearby(name, scope))
+        self.by_address_name(name).or_else(|| scope.resolve_in_domain(name, self))
     }
 
-    /// Looks up a name that lacks the domain. Whatever Docker resolves for a container on the client's own host, `NAME`
-    /// and `NAME.NETWORK`, resolves for those on other hosts too.
+    /// Looks up a name that lacks the domain.
     fn without_domain(&self, name: &str, scope: Scope<'_>) -> Option<Vec<&Named>> {
-        let on_network = || {
-            let network = scope.network?;
-            let find = |name| self.named(Realm::Network(network), name);
-            find(name).or_else(|| find(name.strip_suffix(network)?.strip_suffix('.')?))
-        };
-        let qualified = || self.qualified(name).filter(|_| is_short_name(name, scope.namespace));
-        self.nearby(name, scope).or_else(qualified).or_else(on_network)
+        self.by_address_name(name).or_else(|| scope.resolve(name, self))
     }
 
     /// Returns the first of a container's names that leads the client back to that container alone.
     fn reverse_name(&self, container: &Named, scope: Scope<'_>) -> Option<String> {
         let aliases =
             container.registration.aliases.iter().map(|alias| full_name(alias, container.namespace()));
-        let names = aliases.chain(best_name_first(&container.names)).chain(container.address_name());
-        let leads_back = |name: &String| {
-            let found = self.in_domain(name, scope);
-            found.is_some_and(|all| all.iter().all(|one| one.addresses == container.addresses))
+        let mut names = aliases.chain(best_name_first(&container.names)).chain(container.address_name());
+        let leads_back = |found: Vec<&Named>| {
+            !found.is_empty() && found.iter().all(|holder| holder.addresses == container.addresses)
         };
-        names.filter(leads_back).find_map(|name| dns_name(&format!("{name}.{DNS_DOMAIN}")))
+        names.find_map(|name| {
+            if self.in_domain(&name, scope).is_some_and(leads_back) {
+                return dns_name(&format!("{name}.{DNS_DOMAIN}"));
+            }
+            // Without a namespace, a name with dots has no form under the domain.
+            self.without_domain(&name, scope).is_some_and(leads_back).then_some(name)
+        })
     }
 
     /// Looks up a lowercase name for a client; `None` if this server is not authoritative for it.
@@ -210,7 +168,7 @@ impl Zone {
         }
         let Some(network) = reverse::network(name) else {
             let addresses = best_addresses(&self.without_domain(name, scope)?);
-            return Some(Found { zone: name, exists: true, addresses, name: None });
+            return Some(Found { zone: name, exists: !addresses.is_empty(), addresses, name: None });
         };
         let whole = network.prefix_len() == network.max_prefix_len();
         let mut containers = self.at(network.addr()).filter(|_| whole);
@@ -224,6 +182,16 @@ impl Zone {
     }
 }
 
+impl Directory for Zone {
+    fn holders(&self, name: &str) -> impl Iterator<Item = &Named> {
+        self.by_name.get(name).into_iter().flatten().map(Arc::as_ref)
+    }
+
+    fn has_namespace(&self, namespace: &str) -> bool {
+        self.by_namespace.contains_key(namespace)
+    }
+}
+
 /// Returns the addresses of containers that share a name. Those on unreachable hosts, and then those that are not ready,
 /// are omitted unless no others exist: clients cope better with a timeout than with NXDOMAIN, and the members of a
 /// cluster must find each other before they become healthy.
@@ -232,18 +200,6 @@ fn best_addresses(containers: &[&Named]) -> BTreeSet<IpAddr> {
     let best = containers.iter().map(|one| rank(one)).max();
     let chosen = containers.iter().filter(|one| Some(rank(one)) == best);
     chosen.flat_map(|one| &one.addresses).copied().collect()
-}
-
-/// Whether a client in `namespace` may mean a container by `name`, which lacks the domain, as `NAME.NAMESPACE`.
-///
-/// The server resolves these itself, because some clients add no search domain, and the others would ask the host's
-/// resolvers for `web.shop` first. A namespace called `com` must not capture the external names of other namespaces, though.
-fn is_short_name(name: &str, namespace: Option<&str>) -> bool {
-    let Some((_, suffix)) = name.split_once('.').filter(|(_, suffix)| !suffix.contains('.')) else {
-        return false;
-    };
-    let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
-    namespace == Some(suffix) || !(is_country || PROTECTED_DOMAINS.contains(&suffix))
 }
 
 /// The inverse of [`Named::address_name`].
@@ -289,7 +245,7 @@ mod tests {
     fn in_docker(names: &[&str], aliases: &[&str], health: Health, address: &str) -> Named {
         let aliases = aliases.iter().map(ToString::to_string).collect();
         let registration =
-            Registration { aliases, network: Some("front".to_owned()), health, is_internal: false };
+            Registration { aliases, network: Some("front".to_owned()), health, ..Registration::default() };
         Named { registration, ..container(names, address) }
     }
 

@@ -135,6 +135,8 @@ pub struct Registration {
     pub cannot_serve: bool,
     #[prost(bool, tag = "20")]
     pub is_internal: bool,
+    #[prost(string, repeated, tag = "52")]
+    pub network_only: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

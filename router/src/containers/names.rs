@@ -36,6 +36,8 @@ pub(super) fn usable(mut registration: Registration) -> Registration {
     let is_valid = |name: &String| dns_name(name).as_ref() == Some(name);
     registration.aliases.retain(is_valid);
     registration.aliases.truncate(Registration::ALIAS_LIMIT);
+    registration.network_only.retain(is_valid);
+    registration.network_only.truncate(NAMES_LIMIT);
     registration.network = registration.network.filter(is_valid);
     registration
 }
@@ -160,6 +162,7 @@ fn size(container: &Attachment) -> usize {
         .names
         .iter()
         .chain(aliases)
+        .chain(&container.registration.network_only)
         .chain(labels)
         .chain([&container.key.id])
         .chain(pod)

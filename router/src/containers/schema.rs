@@ -39,17 +39,17 @@ impl Schema for Registered {
     type Wire = wire::Registration;
 
     fn to_wire(&self) -> Self::Wire {
-        let Registration { aliases, network, health, is_internal } = self.registration.clone();
+        let Registration { aliases, network, network_only, health, is_internal } = self.registration.clone();
         let number = HEALTH.into_iter().zip(0..).find(|(known, _)| *known == health);
         let health = number.map_or(u32::MAX, |(_, number)| number);
-        Self::Wire { aliases, network, health, cannot_serve: self.cannot_serve, is_internal }
+        Self::Wire { aliases, network, network_only, health, cannot_serve: self.cannot_serve, is_internal }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
         let health = health.map_or(Health::Unknown, |(health, _)| health);
-        let wire::Registration { aliases, network, cannot_serve, is_internal, .. } = wire;
-        Ok(Self { registration: Registration { aliases, network, health, is_internal }, cannot_serve })
+        let wire::Registration { aliases, network, network_only, cannot_serve, is_internal, .. } = wire;
+        Ok(Self { registration: Registration { aliases, network, network_only, health, is_internal }, cannot_serve })
     }
 }
 

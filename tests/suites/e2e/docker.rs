@@ -51,7 +51,7 @@ fn the_services_of_the_compose_example_reach_each_other_from_two_hosts() -> Resu
             Ok(dockers[1].docker(&[&run[..], &ping].concat())?.code == 0)
         };
         ensure!(finds("shop", "web.weft.internal.")?, "its own project does not find web");
-        ensure!(!finds("blog", "web.weft.internal.")?, "another project finds web");
+        ensure!(finds("blog", "web.weft.internal.")?, "another project on its network does not find web");
         ensure!(finds("blog", "web.shop")?, "another project does not find web.shop");
         labels_decide_who_reads_the_page(&hosts[0], &dockers[1], &file.with_file_name("policy.yaml"))?;
         dockers.iter().try_for_each(|docker| docker.compose(&file, &["down"]).map(drop))

@@ -81,6 +81,7 @@ impl Inspected {
         Registration {
             aliases: self.names.aliases.clone(),
             network: self.network.clone(),
+            network_only: self.names.network_only.clone(),
             health,
             is_internal: self.is_internal,
         }
@@ -355,9 +356,12 @@ impl Reconciler {
     }
 
     async fn send_registration(&self, one: &mut Inspected) -> Result<(), ApiError> {
-        let registration = one.registration();
-        let request = Request::Register { id: one.id.clone(), registration: registration.clone() };
-        self.host.call(request).await?;
+        let mut registration = one.registration();
+        let register = |registration| self.host.call(Request::Register { id: one.id.clone(), registration });
+        if let Err(refusal) = register(registration.clone()).await {
+            registration = registration.for_older_router(&refusal).ok_or(refusal)?;
+            register(registration.clone()).await?;
+        }
         one.sent = Some(registration);
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use weft_api::{DNS_ADDRESS, IgnoredOption};
 
-use super::{Connection, Container, PROJECT};
+use super::{Connection, Container, PROJECT, SERVICE};
 
 /// The only option of an endpoint that Docker applies itself, since version 27.
 const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
@@ -68,11 +68,10 @@ impl Container {
 
     /// Whether this is an alias of the container, or one that Compose adds to each link: `[PROJECT-]SERVICE-NUMBER`.
     fn has_alias(&self, name: &str) -> bool {
-        let label = |key: &str| self.config.labels.as_ref()?.get(key);
         let numbered = || {
-            let project = label(PROJECT)?;
-            let service = label("com.docker.compose.service")?;
-            let number = label("com.docker.compose.container-number")?;
+            let project = self.label(PROJECT)?;
+            let service = self.label(SERVICE)?;
+            let number = self.label("com.docker.compose.container-number")?;
             let names = [format!("{service}-{number}"), format!("{project}-{service}-{number}")];
             Some(names.iter().any(|one| one.replace('_', "-") == name.replace('_', "-")))
         };

@@ -207,10 +207,18 @@ fn a_registration_keeps_its_meaning() {
             aliases: vec!["a.b".into()],
             network: Some("n".into()),
             health,
-            is_internal: false,
+            ..Default::default()
         };
         golden.entry(health.as_str(), &MAC, &Registered { registration, cannot_serve: false });
     }
+    golden.finish();
+}
+
+#[test]
+fn the_names_that_stay_inside_a_network_keep_their_meaning() {
+    let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/network-only.txt"));
+    let registration = weft_api::Registration { network_only: vec!["db".into()], ..Default::default() };
+    golden.entry("network-only", &MAC, &Registered { registration, cannot_serve: false });
     golden.finish();
 }
 

@@ -56,7 +56,7 @@ fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
     bench.quiet();
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     let registration =
-        Registration { aliases: Vec::new(), network: Some(network.to_owned()), health, is_internal: false };
+        Registration { network: Some(network.to_owned()), health, ..Registration::default() };
     bench.call(Request::Register { id: id.into(), registration });
     bench.call(Request::SetNames { id: id.into(), names: vec![name.into()], labels: ContainerLabels::new() });
     bench.quiet();
