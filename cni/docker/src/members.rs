@@ -1,5 +1,6 @@
 //! Compares the router's attachments with the containers that the Docker API lists.
 
+mod image;
 mod options;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use weft_api::{
 
 use crate::driver::netns;
 use crate::health::{State, Stop};
+pub(crate) use image::Image;
 pub(crate) use options::Neighbours;
 
 /// The label in which Compose records the project of a container.
@@ -135,6 +137,12 @@ pub(crate) struct Container {
     host_config: HostConfig,
     #[serde(rename = "State", default)]
     state: State,
+    /// The ID of the image.
+    #[serde(rename = "Image", default)]
+    image: String,
+    /// The project that only the image names.
+    #[serde(skip)]
+    inherited_project: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::body::{Body, BodyDataStream, to_bytes};
-use axum::http::{Request, header};
+use axum::http::{Request, StatusCode, header};
 use futures_util::future::try_join_all;
 use futures_util::stream::StreamExt as _;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::members::{Container, Network};
+use crate::members::{Container, Image, Network};
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -131,7 +131,20 @@ impl Docker {
     }
 
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {
-        self.read(&format!("/containers/{id}/json")).await
+        let mut container: Container = self.read(&format!("/containers/{id}/json")).await?;
+        if let Some(image) = container.image_to_compare() {
+            let image = self.image(image).await?;
+            container.drop_inherited_project(image.as_ref());
+        }
+        Ok(container)
+    }
+
+    /// Returns `None` if the image has been removed.
+    async fn image(&self, id: &str) -> Result<Option<Image>> {
+        match self.read(&format!("/images/{id}/json")).await {
+            Err(error) if error.downcast_ref() == Some(&StatusCode::NOT_FOUND) => Ok(None),
+            result => result,
+        }
     }
 
     async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
@@ -150,11 +163,9 @@ impl Docker {
         tokio::spawn(connection);
         let request = Request::get(path).header(header::HOST, "docker").body(Body::empty())?;
         let response = sender.send_request(request).await?;
-        ensure!(
-            response.status().is_success(),
-            "Docker API request {path} failed with status {}",
-            response.status()
-        );
+        if !response.status().is_success() {
+            return Err(anyhow!(response.status()).context(format!("Docker API request {path} failed")));
+        }
         Ok((Body::new(response.into_body()), sender))
     }
 }

@@ -25,6 +25,7 @@ impl Container {
         let found = [
             self.link(connection, neighbours),
             self.late_resolver(),
+            self.ignored_project(),
             self.closed_ports(neighbours),
             link_local_address(connection),
             driver_option(connection),
