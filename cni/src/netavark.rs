@@ -108,7 +108,7 @@ impl Container {
         }
         Ok(CniAdd {
             name: self.interface(),
-            network: "podman".to_owned(),
+            network: weft_api::PODMAN_NETWORK.to_owned(),
             netns: netns.to_owned(),
             bridge: None,
             mtu: self.network.mtu()?,

@@ -19,6 +19,7 @@ mod leases;
 mod links;
 pub mod mtu;
 pub(crate) mod names;
+pub(crate) mod neighbours;
 mod published;
 mod querier;
 pub mod receivers;
@@ -27,6 +28,7 @@ mod request;
 pub(crate) mod reservations;
 pub(crate) mod schema;
 mod serving;
+mod stopped;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -124,6 +126,9 @@ impl Containers {
     ) -> Self {
         host.end_leases_of_last_boot(settings.kernel.host_boot.as_ref(), addresses, now);
         host.adopt(addresses, now);
+        if let Some(allocator) = &mut addresses.allocator {
+            host.stopped.iter().for_each(|stopped| allocator.note_released(stopped.address));
+        }
         for attachment in &attachments {
             let id = attachment.key.allocation_id();
             attachment.addresses.iter().for_each(|net| addresses.adopt(&id, net.addr(), now));
@@ -226,6 +231,9 @@ impl Containers {
             request.complete_from(known)?;
         } else {
             let (new, id) = (&mut request.attachment, key.allocation_id());
+            if new.addresses.is_empty() {
+                new.addresses = settings.with_length(self.former_address(new, request.within, addresses).as_slice());
+            }
             new.addresses = assign(addresses, &id, &new.addresses, request.within, &settings, now)?;
             new.mac = request.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));
             new.since = self.leased_at(new.addresses[0].addr(), now);
@@ -413,6 +421,7 @@ impl Containers {
             .iter()
             .for_each(|net| addresses.release(&key.allocation_id(), Some(net.addr()), now));
         attachment.addresses.iter().for_each(|net| _ = self.host.listed.remove(&net.addr()));
+        self.note_stopped(&attachment);
         self.changes.ended.extend(attachment.is_connected.then_some(attachment));
         self.changes.any = true;
     }

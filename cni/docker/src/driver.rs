@@ -10,6 +10,7 @@
 //! A Docker network is only a name and an address pool: all networks of this driver share one layer 2 segment. `Join`
 //! returns no gateway, so Docker provides published ports and external connectivity through `docker_gwbridge`.
 
+use std::net::Ipv4Addr;
 use std::ops::DerefMut;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status,
+    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status, StoppedContainer,
 };
 
 use crate::messages::{CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool};
@@ -55,6 +56,9 @@ pub(crate) trait System {
 
     /// Creates a veth pair between the router's bridge and an interface `name` in the host's namespace.
     fn connect(&self, add: &CniAdd, name: &str, timeout: Duration) -> Result<CniAttached, ApiError>;
+
+    /// Returns those of these containers that Docker is starting.
+    fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer>;
 
     /// Returns the record of joined endpoints, which all requests share.
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes>;
@@ -135,6 +139,9 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
     let id = id(request.mac().unwrap_or(&request.address));
     let timeout_ms = ADDRESS_TIMEOUT_MS;
     let request = if request.address.is_empty() {
+        if let Some(address) = claim_former_address(&id, pool, system)? {
+            return Ok(json!({"Address": format!("{address}/{}", pool.subnet.prefix_len())}));
+        }
         Request::IpamAllocate { id, cidr: Some(pool.ip_range.to_string()), timeout_ms }
     } else {
         Request::IpamClaim { id, cidr: request.address.clone(), timeout_ms }
@@ -145,6 +152,38 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
     let address =
         addresses.first().and_then(|address| address.parse::<IpNet>().ok()).ok_or_else(unexpected)?;
     Ok(json!({"Address": format!("{}/{}", address.addr(), pool.subnet.prefix_len())}))
+}
+
+/// Claims the address that the starting container had before. Returns `None` for a new container.
+///
+/// Docker does not say for which container it asks. Those that start at the same moment may therefore exchange their
+/// addresses, as on a bridge, unless they differ in namespace or network.
+fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Option<Ipv4Addr>, String> {
+    let list = || match system.send(&Request::IpamStopped { cidr: pool.ip_range.to_string() }, START_TIMEOUT) {
+        Ok(Response::Stopped(stopped)) => Ok(stopped),
+        Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => Err(text(error)),
+        _ => Ok(Vec::new()), // An older router remembers none.
+    };
+    let mut starting = system.starting(list()?);
+    if starting.len() > 1 {
+        // Those that have asked earlier have their addresses by now.
+        let waiting = list()?;
+        starting.retain(|container| waiting.contains(container));
+    }
+    tracing::debug!(id, ?starting, "looked for the container that asks for an address");
+    if starting.windows(2).any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network) {
+        return Ok(None);
+    }
+    starting.sort_by_key(|container| container.address);
+    for StoppedContainer { address, .. } in starting {
+        let claim = Request::IpamClaim { id: id.to_owned(), cidr: address.to_string(), timeout_ms: ADDRESS_TIMEOUT_MS };
+        match system.send(&claim, START_TIMEOUT) {
+            Ok(_) => return Ok(Some(address)),
+            Err(error) if error.code == ErrorCode::Failed => tracing::debug!(%error, "a former address is taken"),
+            Err(error) => return Err(text(error)),
+        }
+    }
+    Ok(None)
 }
 
 /// Releases an address whose lease is keyed by the address itself. A container's lease is keyed by MAC address instead,

@@ -77,7 +77,8 @@ fn main() -> ExitCode {
 async fn run(args: Args) -> Result<()> {
     let mut terminated = signal(SignalKind::terminate())?;
     let mut interrupted = signal(SignalKind::interrupt())?;
-    let (host, docker) = (Host::new(args.socket), Docker::new(args.docker));
+    let docker = Docker::new(args.docker);
+    let host = Host::new(args.socket, docker.clone());
     let server = Server::bind(&args.plugin)?;
     tracing::info!(socket = %args.plugin.display(), "listening for Docker requests");
     // Docker names a plugin after its socket.

@@ -15,6 +15,8 @@ pub enum Response {
     Done(Vec<String>),
     /// Addresses with their prefix lengths.
     Addresses(Vec<String>),
+    /// Containers that may start again.
+    Stopped(Vec<crate::StoppedContainer>),
     /// The status document.
     Status(Box<Status>),
     /// The diagnostic data for a bug report.

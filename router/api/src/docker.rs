@@ -1,6 +1,7 @@
 //! What `weft-docker` tells the router about itself, for `weft status` and `weft doctor`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -54,4 +55,17 @@ pub struct IgnoredOption {
 impl DockerHeartbeat {
     /// How often the plugin sends it.
     pub const INTERVAL: Duration = Duration::from_secs(1);
+}
+
+/// A container that has stopped, and gets its address again at its next start.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoppedContainer {
+    /// The runtime's ID of the container, in the short form of 12 digits.
+    pub id: String,
+    /// The address that it had.
+    pub address: Ipv4Addr,
+    /// Its namespace.
+    pub namespace: Option<String>,
+    /// The name of its network.
+    pub network: Option<String>,
 }

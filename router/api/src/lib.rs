@@ -60,7 +60,7 @@ pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, PendingOperation, PodName, pending_directory,
 };
-pub use docker::{DockerHeartbeat, IgnoredOption};
+pub use docker::{DockerHeartbeat, IgnoredOption, StoppedContainer};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{
@@ -70,8 +70,8 @@ pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
 };
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, Registration, RuntimeNames, best_name_first,
-    container_name, default_name, dns_name, full_name, network_name, parse_full_name, project_namespace, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, PODMAN_NETWORK, Registration, RuntimeNames, best_name_first,
+    container_name, default_name, dns_name, full_name, is_short_id, network_name, parse_full_name, project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies};

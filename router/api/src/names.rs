@@ -19,6 +19,9 @@ pub const DNS_DOMAIN: &str = "weft.internal";
 /// only shortly after they start.
 pub const DOCKER_NETNS: &str = "docker/";
 
+/// The [`CniAdd::network`](crate::CniAdd::network) of all containers that netavark attaches.
+pub const PODMAN_NETWORK: &str = "podman";
+
 /// The longest label of a domain name, in bytes (RFC 1035).
 const LABEL_LIMIT: usize = 63;
 
@@ -166,10 +169,14 @@ pub fn parse_full_name(full: &str) -> Option<String> {
 /// Sorts the full names of a container so that the one by which people know it comes first: the shortest that is not a
 /// Docker ID. A Compose container has three names: those of its service and of the container, and its ID.
 pub fn best_name_first(names: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
-    let is_id = |name: &str| name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     let mut names: Vec<String> = names.into_iter().map(Into::into).collect();
-    names.sort_by_key(|name| (is_id(split_name(name).0), name.len()));
+    names.sort_by_key(|name| (is_short_id(split_name(name).0), name.len()));
     names
+}
+
+/// Whether a name has the form in which Docker and Podman display the ID of a container.
+pub fn is_short_id(name: &str) -> bool {
+    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 impl Attachment {

@@ -196,6 +196,11 @@ pub enum Request {
         /// If set, only addresses in this subnet are returned.
         cidr: Option<String>,
     },
+    /// The stopped containers whose addresses are still free; answered with `Response::Stopped`.
+    IpamStopped {
+        /// The subnet from which the caller allocates.
+        cidr: String,
+    },
     /// Found a cluster on this router unless it belongs to one, and make the router the owner of all addresses that
     /// have none. Answered with `Response::Founded`, or `NotNow` while a peer that may know the cluster does not answer.
     Found {

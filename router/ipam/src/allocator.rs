@@ -282,6 +282,11 @@ impl Allocator {
         self.refresh_pool();
     }
 
+    /// Notes an address that an earlier run has released, so that it is still allocated last.
+    pub fn note_released(&mut self, address: Ipv4Addr) {
+        self.pool.released.push(address.into());
+    }
+
     fn changed(&mut self, now: Instant) {
         self.changes.must_save = true;
         self.due = now;

@@ -43,7 +43,7 @@ pub(super) struct Pool {
     doubtful: BTreeSet<u32>,
     /// Addresses that can be claimed explicitly but are never allocated automatically.
     pub(super) reserved: BTreeSet<u32>,
-    released: Released,
+    pub(super) released: Released,
 }
 
 impl Pool {

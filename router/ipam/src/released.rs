@@ -8,7 +8,7 @@ use super::{address::Span, space::Space};
 /// How many recently released addresses to avoid reusing. The limit keeps the allocated addresses close together.
 const REMEMBERED: usize = 256;
 
-/// The addresses most recently released on this host, oldest first. They are not saved across restarts.
+/// The addresses most recently released on this host, oldest first. They are not in the snapshot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Released(VecDeque<u32>);
 

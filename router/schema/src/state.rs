@@ -146,6 +146,20 @@ pub struct HostState {
     pub former_bridge_mac: Option<Vec<u8>>,
     #[prost(uint32, optional, tag = "30")]
     pub mtu: Option<u32>,
+    #[prost(message, repeated, tag = "52")]
+    pub stopped: Vec<StoppedContainer>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct StoppedContainer {
+    #[prost(string, tag = "1")]
+    pub id: String,
+    #[prost(fixed32, tag = "2")]
+    pub address: u32,
+    #[prost(string, optional, tag = "3")]
+    pub namespace: Option<String>,
+    #[prost(string, optional, tag = "4")]
+    pub network: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

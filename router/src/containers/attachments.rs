@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PodName, Registration, best_name_first,
+    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration, best_name_first,
 };
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
@@ -187,6 +187,11 @@ impl Attachment {
     /// Whether Docker has attached the container.
     pub(crate) fn is_docker(&self) -> bool {
         self.netns.starts_with(DOCKER_NETNS)
+    }
+
+    /// Whether Podman has attached the container, through netavark.
+    pub(crate) fn is_podman(&self) -> bool {
+        self.pod.as_ref().is_some_and(|pod| pod.network == PODMAN_NETWORK)
     }
 
     /// Whether the container was found running after the state was lost, and its names have not come back since.

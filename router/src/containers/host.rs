@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use ipnet::Ipv4Net;
-use weft_api::CniLease;
+use weft_api::{CniLease, StoppedContainer};
 use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::LeaseList;
@@ -35,6 +35,8 @@ pub struct HostState {
     pub to_replace: Vec<Ipv4Net>,
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then expected after a reboot.
     pub has_docker_networks: bool,
+    /// The containers that get their addresses again, in the order in which they stopped.
+    pub stopped: Vec<StoppedContainer>,
     /// The cluster's MTU in bytes; `None` until the router is a member of a cluster.
     pub mtu: Option<u32>,
     /// The kernel boot id at the time the leases were granted, used to detect a reboot.

@@ -19,7 +19,7 @@ use crate::peers::network::Network;
 /// A container of any host that has a name or an id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Listed {
-    mac: MacAddr,
+    pub(super) mac: MacAddr,
     /// See [`hashes`]. While it stays the same, the container is not decoded again.
     hash: u64,
     pub(crate) id: Option<String>,

@@ -119,6 +119,7 @@ impl Calls<'_> {
             Request::IpamClaim { id, cidr, .. } => self.claim(id, assignable(cidr)?.addr()),
             Request::IpamRelease { id, cidr } => self.release(id, cidr.as_deref()),
             Request::IpamLookup { id, cidr } => self.look_up(id, optional(cidr.as_deref())?),
+            Request::IpamStopped { cidr } => Ok(self.list_stopped(optional(Some(cidr))?)),
             Request::Found { force } => self.found(*force),
             Request::Prime { .. } => self.prime(),
             Request::UpdatePolicies(update) => self.update_policies(update),
@@ -361,6 +362,11 @@ impl Calls<'_> {
             return reject(format!("no address is held for {id} on this host"));
         }
         Ok(self.addresses(&Vec::from_iter(addresses)))
+    }
+
+    fn list_stopped(&self, within: Option<Ipv4Net>) -> Success {
+        let stopped = self.local.containers.stopped(within, &self.peers.addresses);
+        Success::Now(Response::Stopped(stopped.cloned().collect()))
     }
 
     fn prime(&mut self) -> Attempt {

@@ -20,6 +20,7 @@ use crate::config::Settings;
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::docker::DockerPlugin;
 use crate::containers::index::NameIndex;
+use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
 use crate::containers::{AttachRequest, Containers};
 use crate::peers::Peers;
@@ -47,6 +48,8 @@ pub(super) struct LocalHost {
     pub(super) reservations: Reservations,
     /// The names of all containers, for the DNS server.
     pub(super) names: NameIndex,
+    /// The addresses whose MAC addresses have changed.
+    neighbours: Neighbours,
     /// The network policies.
     pub(super) policies: PolicyEngine,
     /// Tracks whether the DNS server has the current local containers and their policies.
@@ -91,6 +94,7 @@ impl LocalHost {
                 now,
             ),
             names: NameIndex::new(settings.me),
+            neighbours: Neighbours::default(),
             settings,
         }
     }
@@ -302,6 +306,7 @@ impl LocalHost {
         self.policies.peers_changed(&changed);
         for peer in changed {
             let Some(difference) = self.names.update(peer, network) else { continue };
+            self.neighbours.handle_difference(&difference);
             outputs.push_back(Output::Names(peer, self.names.for_dns(peer)));
             if peer != self.settings.me {
                 self.policies.remote_containers_changed(&difference);
@@ -320,6 +325,9 @@ impl LocalHost {
 
     /// Recomputes the VIP plan and the policies if their inputs have changed.
     pub(super) fn update_rules(&mut self, network: &Network, updates: &mut UpdateTracker) {
+        for (address, mac) in self.neighbours.take_corrections() {
+            updates.announce_neighbour(address, mac);
+        }
         let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
         let context = PlanContext { network, containers, names, others };
         let routes_have_changed = self.routes.update_plan(&context);

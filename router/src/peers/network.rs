@@ -279,7 +279,7 @@ impl Network {
         if !changed.is_empty() {
             // The local containers may have cached the MAC address of the loser.
             for (address, mac) in self.locator.take_new_winners(&self.mesh) {
-                updates.announce_neighbour(address, mac);
+                updates.announce_neighbour(address.into(), mac);
             }
         }
         changed

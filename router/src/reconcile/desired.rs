@@ -13,7 +13,7 @@
 //! | another process removes an FDB or neighbour entry | `entries` | what a dump of all entries lacks |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -118,7 +118,7 @@ pub struct Changed {
     /// Container links that must be taken down.
     pub down: BTreeSet<PortId>,
     /// See [`KernelUpdate::neighbours`].
-    pub neighbours: BTreeMap<Ipv4Addr, MacAddr>,
+    pub neighbours: BTreeMap<IpAddr, MacAddr>,
     /// The former neighbour entries of local containers, if they have changed.
     pub old_local_neighbours: Option<BTreeMap<IpAddr, MacAddr>>,
     /// Whether our nftables tables may differ.

@@ -9,7 +9,7 @@
 //! A call whose reply must wait for the kernel is stored with the generation that it needs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Finding, Problem, Response};
@@ -37,7 +37,7 @@ pub struct KernelUpdate {
     /// while their containers keep running.
     pub gone: BTreeSet<PortId>,
     /// Addresses for which local containers may have cached the wrong MAC address, each with the right one.
-    pub neighbours: BTreeMap<Ipv4Addr, MacAddr>,
+    pub neighbours: BTreeMap<IpAddr, MacAddr>,
 }
 
 /// The state of the kernel, as the reconciler reports it.
@@ -152,7 +152,7 @@ impl UpdateTracker {
     }
 
     /// Notes that the local containers must be told the MAC address of an IP address.
-    pub(crate) fn announce_neighbour(&mut self, address: Ipv4Addr, mac: MacAddr) {
+    pub(crate) fn announce_neighbour(&mut self, address: IpAddr, mac: MacAddr) {
         self.next.neighbours.insert(address, mac);
         self.change_host();
     }

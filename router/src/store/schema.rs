@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use weft_api::{PodEgress, ServiceAddress, Vips};
+use weft_api::{PodEgress, ServiceAddress, StoppedContainer, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
 use weft_gossip::{PeerName, codec};
@@ -149,6 +149,7 @@ impl Schema for HostState {
             listed: listed.collect(),
             to_replace: self.to_replace.to_wire(),
             has_docker_networks: self.has_docker_networks,
+            stopped: self.stopped.iter().cloned().map(stopped_to_wire).collect(),
             boot: self.boot.clone(),
             former_bridge_mac: self.former_bridge_mac.map(MacAddr::octets).to_wire(),
             mtu: self.mtu,
@@ -165,11 +166,22 @@ impl Schema for HostState {
             listed: listed.collect::<Result<_, _>>()?,
             to_replace: Schema::from_wire(wire.to_replace)?,
             has_docker_networks: wire.has_docker_networks,
+            stopped: wire.stopped.into_iter().map(stopped_from_wire).collect(),
             boot: wire.boot,
             former_bridge_mac: Option::from_wire(wire.former_bridge_mac)?.map(MacAddr::new),
             mtu: wire.mtu,
         })
     }
+}
+
+fn stopped_to_wire(stopped: StoppedContainer) -> wire::StoppedContainer {
+    let StoppedContainer { id, address, namespace, network } = stopped;
+    wire::StoppedContainer { id, address: address.into(), namespace, network }
+}
+
+fn stopped_from_wire(wire: wire::StoppedContainer) -> StoppedContainer {
+    let wire::StoppedContainer { id, address, namespace, network } = wire;
+    StoppedContainer { id, address: address.into(), namespace, network }
 }
 
 impl Schema for SavedPolicies {

@@ -46,7 +46,7 @@ fn filled() -> State {
         to_replace: vec!["10.32.0.4/24".parse().unwrap()],
         has_docker_networks: true,
         boot: Some("boot".into()),
-        former_bridge_mac: None,
+        ..HostState::default()
     };
     let launch = Launch {
         gateways: Vec::new(),

@@ -14,6 +14,7 @@ const NETNS: &str = "docker/e0123456789a";
 struct Fake {
     status: Value,
     connects: bool,
+    starting: Vec<StoppedContainer>,
     asked: RefCell<Vec<Request>>,
     connected: RefCell<Vec<(CniAdd, String)>>,
     sandboxes: RefCell<Sandboxes>,
@@ -28,6 +29,7 @@ impl Fake {
         Self {
             status,
             connects: true,
+            starting: Vec::new(),
             asked: RefCell::default(),
             connected: RefCell::default(),
             sandboxes: RefCell::default(),
@@ -39,10 +41,10 @@ impl Fake {
         answer(method, request.to_string().as_bytes(), self).unwrap()
     }
 
-    /// The requests that the router received since the last call, except status requests.
+    /// The requests that the router received since the last call, except those that only read.
     fn asked(&self) -> Vec<Request> {
         let mut asked = self.asked.take();
-        asked.retain(|request| *request != Request::Status);
+        asked.retain(|request| !matches!(request, Request::Status | Request::IpamStopped { .. }));
         asked
     }
 }
@@ -54,6 +56,8 @@ impl System for Fake {
             Response::Status(serde_json::from_value(self.status.clone()).unwrap())
         } else if matches!(request, Request::IpamAllocate { .. } | Request::IpamClaim { .. }) {
             Response::Addresses(vec!["10.32.5.1/12".to_owned()])
+        } else if matches!(request, Request::IpamStopped { .. }) {
+            Response::Stopped(self.starting.clone())
         } else {
             Response::Done(Vec::new())
         })
@@ -67,6 +71,10 @@ impl System for Fake {
         let attached = json!({"bridge": "weft", "bridge_mac": "", "host_interface": "wv1", "host_mac": "", "mac": MAC,
             "mtu": 1450, "addresses": ["10.32.5.1/24", "fd00:32::a20:501/108"], "gateway": null, "routes": []});
         Ok(serde_json::from_value(attached).unwrap())
+    }
+
+    fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+        stopped
     }
 
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {
@@ -202,4 +210,19 @@ fn a_second_network_is_refused_until_the_container_has_left_the_first() {
     assert!(join("back", "web").unwrap().contains("only one Weft network"));
     fake.docker("NetworkDriver.Leave", &json!({"EndpointID": "front"}));
     assert_eq!(join("back", "web"), None);
+}
+
+#[test]
+fn containers_that_start_together_get_no_address_of_another_namespace() {
+    let stopped = |last: u8, namespace: &str| StoppedContainer {
+        id: last.to_string(),
+        address: Ipv4Addr::new(10, 32, 5, last),
+        namespace: Some(namespace.to_owned()),
+        network: None,
+    };
+    let request = address("10.32.5.0/24 10.32.5.0/24", "", &json!({"com.docker.network.endpoint.macaddress": MAC}));
+    for (namespace, expected) in [("shop", "10.32.5.7/24"), ("blog", "10.32.5.1/24")] {
+        let fake = Fake { starting: vec![stopped(8, "shop"), stopped(7, namespace)], ..Fake::new() };
+        assert_eq!(fake.docker("IpamDriver.RequestAddress", &request)["Address"], expected);
+    }
 }

@@ -8,18 +8,23 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use axum::body::{Body, BodyDataStream, to_bytes};
 use axum::http::{Request, StatusCode, header};
 use futures_util::future::try_join_all;
-use futures_util::stream::StreamExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use weft_api::StoppedContainer;
 
 use crate::members::{Container, Image, Network};
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long Docker must answer none of the pending requests for them to count as blocked.
+const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+/// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`, URL-encoded.
+const LIST_STOPPED: &str = "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
 /// Maximum response size in bytes.
 const ANSWER_LIMIT: usize = 64 << 20;
 /// The events that change the networks, or a container's names, connections or health.
@@ -110,6 +115,13 @@ impl Events {
     }
 }
 
+/// An item of Docker's list of containers.
+#[derive(Deserialize)]
+struct Listed {
+    #[serde(rename = "Id")]
+    id: String,
+}
+
 impl Docker {
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket }
@@ -137,6 +149,31 @@ impl Docker {
             container.drop_inherited_project(image.as_ref());
         }
         Ok(container)
+    }
+
+    /// Returns those of these containers that Docker is starting.
+    ///
+    /// No event announces a start. But Docker locks a container until it has its address, so a request to describe it
+    /// blocks, while the list needs no lock. A daemon that is restoring its containers answers nothing, and all count.
+    pub(crate) async fn starting(&self, mut stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+        if stopped.is_empty() {
+            return stopped;
+        }
+        let asked_at = Instant::now();
+        let mut limit = BLOCKED_AFTER;
+        if let Ok(listed) = self.read::<Vec<Listed>>(LIST_STOPPED).await {
+            stopped.retain(|container| listed.iter().any(|item| item.id.starts_with(&container.id)));
+            limit += asked_at.elapsed(); // A busy daemon is slow for all requests.
+        }
+        let mut pending = BTreeMap::from_iter(stopped.iter().map(|container| (&container.id, container)));
+        let mut answers = FuturesUnordered::from_iter(stopped.iter().map(async |container| {
+            let _ = self.get(&format!("/containers/{}/json", container.id)).await; // An error is an answer too.
+            &container.id
+        }));
+        while let Ok(Some(id)) = timeout(limit, answers.next()).await {
+            pending.remove(id);
+        }
+        pending.into_values().cloned().collect()
     }
 
     /// Returns `None` if the image has been removed.

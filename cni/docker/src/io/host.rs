@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use weft_api::{ApiError, Client, CniAdd, CniAttached, ErrorCode, Request, Response};
+use weft_api::{ApiError, Client, CniAdd, CniAttached, ErrorCode, Request, Response, StoppedContainer};
 
+use super::docker::Docker;
 use super::interface;
 use crate::driver::System;
 use crate::sandboxes::Sandboxes;
@@ -15,16 +16,17 @@ use crate::sandboxes::Sandboxes;
 /// Interval between retries of a request to the router.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The API client of the local router.
+/// The API clients of the local router and of Docker.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     client: Client,
+    docker: Docker,
     sandboxes: Arc<Mutex<Sandboxes>>,
 }
 
 impl Host {
-    pub(crate) fn new(socket: PathBuf) -> Self {
-        Self { client: Client::new(socket), sandboxes: Arc::default() }
+    pub(crate) fn new(socket: PathBuf, docker: Docker) -> Self {
+        Self { client: Client::new(socket), docker, sandboxes: Arc::default() }
     }
 
     /// Sends a request without blocking the thread.
@@ -67,6 +69,10 @@ impl System for Host {
 
     fn connect(&self, add: &CniAdd, name: &str, timeout: Duration) -> Result<CniAttached, ApiError> {
         self.repeat(timeout, |client| interface::connect(client, add, name))
+    }
+
+    fn starting(&self, stopped: Vec<StoppedContainer>) -> Vec<StoppedContainer> {
+        tokio::runtime::Handle::current().block_on(self.docker.starting(stopped))
     }
 
     fn sandboxes(&self) -> impl DerefMut<Target = Sandboxes> {

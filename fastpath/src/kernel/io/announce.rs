@@ -33,8 +33,8 @@ pub(super) fn announce_bridge(desired: &Desired) {
 }
 
 impl Fastpath {
-    /// Corrects the ARP caches of the containers in `desired`: `address` belongs to `mac`.
-    pub fn announce_neighbour(&self, desired: &Desired, address: Ipv4Addr, mac: MacAddr) {
+    /// Corrects the ARP or NDP caches of the containers in `desired`: `address` belongs to `mac`.
+    pub fn announce_neighbour(&self, desired: &Desired, address: IpAddr, mac: MacAddr) {
         let host_veths: Vec<String> = desired.ports.keys().map(|port| self.bridge.host_veth(port)).collect();
         if let Err(error) = announce(mac, address, &host_veths) {
             tracing::warn!(%address, %error, "cannot send gratuitous ARP to the containers");
@@ -83,7 +83,7 @@ fn host_mac(address: Ipv4Addr) -> Option<MacAddr> {
     of_interface.find_map(|(own, _)| own.as_link_addr()?.addr()).map(MacAddr::new)
 }
 
-fn announce(mac: MacAddr, address: Ipv4Addr, interfaces: &[String]) -> io::Result<()> {
+fn announce(mac: MacAddr, address: impl Into<IpAddr>, interfaces: &[String]) -> io::Result<()> {
     let socket = socket::socket(socket::AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     let frame = Message::Announcement.frame(address.into(), mac, None);
     for index in interfaces.iter().filter_map(|name| sys::index(socket.as_fd(), name).ok()) {

@@ -44,6 +44,15 @@ impl Allocator {
         self.pool.leases.of(id)
     }
 
+    /// Returns a test for the addresses that [`Self::allocate`] could choose in `within` without asking a peer.
+    pub fn allocatable(&self, within: Option<Ipv4Net>) -> impl Fn(Ipv4Addr) -> bool {
+        let subnet = Span::from(within.unwrap_or(self.config.range));
+        let free = self.pool.dynamic(&self.pool.preferred, subnet);
+        move |address| {
+            free.contains(address.into()) && subnet.interior().is_some_and(|usable| usable.contains(address.into()))
+        }
+    }
+
     /// All leases on this host, with their IDs.
     pub fn leases(&self) -> impl Iterator<Item = (&str, Ipv4Addr)> {
         self.pool.leases.iter()
