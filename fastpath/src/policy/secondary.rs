@@ -40,6 +40,8 @@ const PRIORITY: i32 = -300;
 pub struct SecondaryInterfaces {
     /// The secondary interfaces of each container that has any, by the host veth of its Weft link.
     pub containers: BTreeMap<String, Vec<SecondaryInterface>>,
+    /// The other programs' bridges of each container that is on any, by the same key. Every scan finds them.
+    pub bridges: BTreeMap<String, BTreeSet<String>>,
     /// The host interfaces on which packets from secondary interfaces arrive. An interface stays listed even if its
     /// container has deleted its Weft link.
     pub ingress: BTreeSet<String>,

@@ -55,7 +55,8 @@ impl Named {
     }
 
     /// Whether the container has this name outside its network too.
-    pub(super) fn is_called(&self, name: &str) -> bool {
+    #[must_use]
+    pub fn is_called(&self, name: &str) -> bool {
         self.names.iter().any(|full| split_name(full).0 == name)
             && self.registration.network_only.iter().all(|alias| alias != name)
     }

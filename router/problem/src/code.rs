@@ -196,8 +196,10 @@ codes! {
     DockerWithoutDns = "docker-without-dns" [doctor],
     /// Docker has accepted a name, alias or host name that is not a DNS name, so other hosts cannot resolve it.
     NameUnusable = "name-unusable" [],
-    /// Docker answers a name itself, with a local container that belongs to another project or has failed.
+    /// The resolver of Docker or Podman answers before Weft's, with the wrong container or with none.
     NameShadowed = "name-shadowed" [],
+    /// Docker answers a name with the replicas of this host alone. That is harmless unless a program needs all.
+    NamePartial = "name-partial" [doctor],
     /// A Docker container has a static address from which Weft also allocates, so it may not start after a reboot.
     StaticAddressUnprotected = "static-address-unprotected" [],
     /// A container's names and labels are too large to gossip, so other hosts do not know them.

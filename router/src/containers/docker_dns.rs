@@ -1,99 +1,205 @@
-//! Finds the names that Docker's resolver answers differently from ours.
+//! Finds the names that the resolver of a runtime answers differently from ours.
 //!
 //! A Docker container asks Docker first. If containers on the same host and Docker network have the name, Docker answers
-//! with those, whatever their project or health, and the query never reaches the router.
+//! with those, whatever their project or health, and the query never reaches the router. Podman has a resolver for each
+//! of its own networks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use weft_api::{Code, Health, Problem, full_name};
-use weft_dns::Named;
-use weft_gossip::PeerName;
+use weft_api::{Code, DNS_DOMAIN, Health, Problem, best_name_first, full_name, is_short_id, split_name};
+use weft_dns::{Directory as _, Named, Scope};
+use weft_fastpath::SecondaryInterfaces;
 
+use super::Containers;
 use super::index::NameIndex;
 
-/// The most problems that are reported.
+/// The most problems that `weft status` reports.
 const REPORT_LIMIT: usize = 10;
+/// The bridge of Podman's default network, which has no resolver.
+const PODMAN_DEFAULT_BRIDGE: &str = "podman0";
 
-/// Reports the names for which Docker sends a container of this host, `me`, to a container that we would not choose.
-pub(crate) fn problems(index: &NameIndex, me: PeerName) -> Vec<Problem> {
-    let mut networks: BTreeMap<&str, Vec<&Named>> = BTreeMap::new();
-    for one in index.on(me) {
-        if let Some(network) = &one.named.registration.network {
-            networks.entry(network).or_default().push(&one.named);
-        }
-    }
-    let mut problems = Vec::new();
-    for (network, local) in networks.into_iter().filter(|(_, local)| local.len() > 1) {
-        let names: BTreeSet<&str> = local.iter().flat_map(|container| container.short_names()).collect();
-        for name in names {
-            let serving = index.with_short_name(name).filter(|container| container.can_serve);
-            let all = serving.map(|container| &*container.named).collect();
-            let (answer, clients) = local.iter().copied().partition(|one| one.short_names().contains(name));
-            let query = Query { name, network, answer, clients, all };
-            problems.extend(query.other_project().or_else(|| query.failed_replica()));
-        }
-    }
-    problems.truncate(REPORT_LIMIT);
-    problems
+/// Reports the names that lead a container of this host to the wrong one, and the aliases that lead nowhere.
+pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
+    let local = index.on(containers.settings.me);
+    let aliases = local.flat_map(|container| foreign_aliases(&container.named, index));
+    let queries = queries(index, containers).into_iter();
+    let shadowed = queries.filter_map(|query| query.other_project().or_else(|| query.failed_replica()));
+    aliases.chain(shadowed).take(REPORT_LIMIT).collect()
+}
+
+/// Reports the names of which Docker knows only some containers. Most clients are content with those.
+pub(crate) fn partial_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
+    queries(index, containers).iter().filter_map(|query| query.partial().or_else(|| query.ambiguous())).collect()
+}
+
+/// Reports the Podman containers that are also on a bridge network, whose resolver may be asked instead of ours.
+pub(crate) fn second_resolvers(containers: &Containers, others: &SecondaryInterfaces) -> Vec<Problem> {
+    let of_podman = containers.iter().filter(|container| container.is_podman() && containers.settings.kernel.dns);
+    let problems = of_podman.filter_map(|container| {
+        let bridges = others.bridges.get(&container.key.host_veth(&containers.settings)?)?;
+        let bridge = bridges.iter().find(|bridge| *bridge != PODMAN_DEFAULT_BRIDGE)?;
+        let name = container.name();
+        Some(Problem::warning(
+            Code::NameShadowed,
+            &name,
+            format!(
+                "{name} is also on the Podman network with the bridge {bridge}: unless one of the two has \
+                 --disable-dns, it resolves the names of only one, by chance"
+            ),
+            format!(
+                "move the containers that {name} needs to its Weft network, and take it off the other with \
+                 `podman network disconnect`"
+            ),
+        ))
+    });
+    problems.take(REPORT_LIMIT).collect()
+}
+
+/// Reports the aliases of a container that are qualified names of another namespace.
+fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item = Problem> {
+    container.registration.aliases.iter().filter_map(move |alias| {
+        let owner = container.scope().owner(alias, index).filter(|owner| container.namespace() != Some(owner))?;
+        Some(Problem::warning(
+            Code::NameShadowed,
+            alias,
+            format!(
+                "{} has the alias {alias}, which belongs to the namespace {owner}: Weft ignores it, but on this \
+                 host Docker does not",
+                shown(container)
+            ),
+            format!("change the alias; {alias}.{DNS_DOMAIN} always leads into the namespace {owner}"),
+        ))
+    })
+}
+
+/// Returns the name by which the runtime lists a container: the longest that is neither an alias nor its ID.
+fn shown(container: &Named) -> String {
+    let mut names = best_name_first(&container.names);
+    names.retain(|full| container.is_called(split_name(full).0));
+    let chosen = names.iter().map(|full| split_name(full).0).max_by_key(|name| !is_short_id(name));
+    chosen.unwrap_or("a container").to_owned()
 }
 
 /// A name that Docker answers on one network of this host.
 struct Query<'a> {
     name: &'a str,
     network: &'a str,
-    /// The local containers on the network that have the name, and those that do not.
+    /// The local containers on the network that have the name.
     answer: Vec<&'a Named>,
-    clients: Vec<&'a Named>,
-    /// The containers on all hosts that have the name.
-    all: Vec<&'a Named>,
+    /// The scope of each local container on the network.
+    clients: Rc<[Scope<'a>]>,
+    index: &'a NameIndex,
+}
+
+/// Returns all names that Docker answers on this host.
+fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> {
+    let mut clients: BTreeMap<&str, Vec<Scope<'_>>> = BTreeMap::new();
+    let mut answers: BTreeMap<(&str, &str), Vec<&Named>> = BTreeMap::new();
+    let of_docker = containers.iter().filter(|container| container.is_docker());
+    for container in of_docker.filter_map(|container| index.get(containers.settings.me, container.mac)) {
+        let Some(network) = container.named.network().filter(|_| container.can_serve) else { continue };
+        clients.entry(network).or_default().push(container.named.scope());
+        for name in container.named.short_names() {
+            answers.entry((network, name)).or_default().push(&container.named);
+        }
+    }
+    let clients: BTreeMap<_, Rc<[_]>> = clients.into_iter().map(|(network, all)| (network, all.into())).collect();
+    let query = |((network, name), answer)| Query { name, network, answer, clients: Rc::clone(&clients[&network]), index };
+    answers.into_iter().map(query).collect()
 }
 
 impl Query<'_> {
-    /// Reports a local container whose namespace has the name, and that gets a container of another namespace.
+    /// Returns what the router would answer the clients. It is the same for all whose namespaces lack the name.
+    fn expected(&self) -> impl Iterator<Item = Vec<&Named>> {
+        let with_name: BTreeSet<&str> = self.index.holders(self.name).filter_map(Named::namespace).collect();
+        let mut scopes = BTreeSet::new();
+        for client in self.clients.iter() {
+            scopes.insert(Scope { namespace: client.namespace.filter(|own| with_name.contains(own)), ..*client });
+        }
+        // `foreign_aliases` reports a name that has an owner.
+        let is_owned = |scope: &Scope<'_>| scope.owner(self.name, self.index).is_some();
+        scopes.into_iter().filter(move |scope| !is_owned(scope)).filter_map(|scope| scope.resolve(self.name, self.index))
+    }
+
+    /// Says how to reach a container by a name that Docker leaves to the router.
+    fn advice(&self, meant: &Named) -> String {
+        if self.name.contains('.') && meant.namespace().is_none() {
+            return format!("add an alias without dots, and connect to ALIAS.{DNS_DOMAIN}");
+        }
+        format!("connect to {}.{DNS_DOMAIN}", full_name(self.name, meant.namespace()))
+    }
+
+    /// Reports a client that gets a container of another namespace than it means.
     fn other_project(&self) -> Option<Problem> {
         let Self { name, network, .. } = self;
-        let with_name: BTreeSet<_> = self.all.iter().map(|one| one.namespace()).collect();
-        let asking = self.clients.iter().chain(&self.answer).map(|one| one.namespace());
-        let (own, other) = asking.filter(|namespace| with_name.contains(namespace)).find_map(|own| {
-            Some((own, self.answer.iter().map(|one| one.namespace()).find(|other| *other != own)?))
+        let (meant, other) = self.expected().find_map(|expected| {
+            let meant = *expected.first()?;
+            Some((meant, *self.answer.iter().find(|other| other.namespace() != meant.namespace())?))
         })?;
-        let project = |namespace: Option<&str>| {
-            namespace.map_or("no project".to_owned(), |one| format!("the project {one}"))
+        let project = |container: &Named| {
+            container.namespace().map_or("no project".to_owned(), |namespace| format!("the project {namespace}"))
         };
         Some(Problem::warning(
             Code::NameShadowed,
-            full_name(name, own),
+            full_name(name, meant.namespace()),
             format!(
-                "on the network {network}, Docker resolves {name} to a container of {}, also for those of {}, \
-                 which have their own",
+                "on the network {network}, Docker resolves {name} to {} of {}, also for clients that mean {} of {}",
+                shown(other),
                 project(other),
-                project(own)
+                shown(meant),
+                project(meant)
             ),
-            format!(
-                "give each project its own network, rename one {name}, or connect to {}.weft.internal",
-                full_name(name, own)
-            ),
+            format!("give each project its own network, rename one {name}, or {}", self.advice(meant)),
         ))
     }
 
     /// Reports a local replica that has failed and still gets local clients, although another is ready.
     fn failed_replica(&self) -> Option<Problem> {
         let name = self.name;
-        let has_failed =
-            |one: &&&Named| matches!(one.registration.health, Health::Unhealthy | Health::Paused);
-        let failed = self.answer.iter().find(has_failed).filter(|_| !self.clients.is_empty())?;
-        self.all
-            .iter()
-            .find(|one| one.namespace() == failed.namespace() && one.registration.health.is_ready())?;
-        let full = full_name(name, failed.namespace());
+        let has_failed = |replica: &&Named| matches!(replica.registration.health, Health::Unhealthy | Health::Paused);
+        let failed = self.answer.iter().copied().find(has_failed).filter(|_| self.clients.len() > self.answer.len())?;
+        failed.scope().resolve(name, self.index)?.iter().find(|replica| replica.registration.health.is_ready())?;
         Some(Problem::warning(
             Code::NameShadowed,
-            &full,
-            format!(
-                "Docker resolves {name} to the replica on this host, which is {}",
-                failed.registration.health
-            ),
-            format!("repair or stop that replica, or connect to {full}.weft.internal, which leaves it out"),
+            full_name(name, failed.namespace()),
+            format!("Docker resolves {name} to {} on this host, which is {}", shown(failed), failed.registration.health),
+            format!("repair or stop that replica, or {}, which leaves it out", self.advice(failed)),
         ))
+    }
+
+    /// Reports a client that gets an answer only because one of several projects with the name runs on its host.
+    fn ambiguous(&self) -> Option<Problem> {
+        let Self { name, network, .. } = self;
+        self.expected().find(Vec::is_empty)?;
+        let local = self.answer.first()?;
+        Some(Problem::warning(
+            Code::NamePartial,
+            full_name(name, local.namespace()),
+            format!("on the network {network}, Docker resolves {name} to {}, but several projects have one", shown(local)),
+            format!("from outside its project, {}", self.advice(local)),
+        ))
+    }
+
+    /// Reports local replicas that hide the others.
+    fn partial(&self) -> Option<Problem> {
+        let Self { name, network, .. } = self;
+        self.answer.iter().find_map(|local| {
+            let replicas = local.scope().resolve(name, self.index)?;
+            let known = replicas.iter().filter(|replica| self.answer.contains(replica)).count();
+            (known < replicas.len()).then(|| {
+                Problem::warning(
+                    Code::NamePartial,
+                    full_name(name, local.namespace()),
+                    format!(
+                        "for {} and its neighbours on the network {network}, Docker resolves {name} to only {known} \
+                         of {} containers",
+                        shown(local),
+                        replicas.len()
+                    ),
+                    format!("if a program must find all of them, {}", self.advice(local)),
+                )
+            })
+        })
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{Health, NAMES_LIMIT, OutOfRotation, parse_full_name, split_name};
-use weft_dns::Named;
+use weft_dns::{Directory, Named};
 use weft_fastpath::MacAddr;
 use weft_gossip::{PeerName, RecordEntries, RecordEntry};
 use weft_policy::PackedLabels;
@@ -76,7 +76,8 @@ impl Listed {
     }
 
     fn keys(&self) -> impl Iterator<Item = u64> {
-        self.named.short_names().into_iter().map(key).chain(self.named.addresses.iter().map(key))
+        let names = self.named.short_names().into_iter().map(key);
+        names.chain(self.named.addresses.iter().map(key)).chain(self.named.namespace().map(namespace_key))
     }
 }
 
@@ -93,7 +94,7 @@ pub(crate) struct NameIndex {
     me: PeerName,
     /// The containers of each host, sorted by MAC address.
     known: BTreeMap<PeerName, Vec<Arc<Listed>>>,
-    /// The containers by the hash of each short name and address. Copies of the names would double their memory.
+    /// The containers by the hash of each short name, address and namespace. Copies of the names would double their memory.
     by_key: BTreeSet<(u64, PeerName, MacAddr)>,
 }
 
@@ -165,7 +166,7 @@ impl NameIndex {
     }
 
     /// Returns the containers of any namespace that have this name or alias.
-    pub(crate) fn with_short_name(&self, name: &str) -> impl Iterator<Item = &Listed> {
+    fn with_short_name(&self, name: &str) -> impl Iterator<Item = &Listed> {
         let candidates = self.candidates(key(name)).map(|(_, container)| container);
         candidates.filter(move |container| container.named.short_names().contains(name))
     }
@@ -197,6 +198,20 @@ impl NameIndex {
         let mut names = self.with_short_name(name).flat_map(|container| &container.named.names);
         names.find(|known| split_name(known).0 == name)
     }
+}
+
+impl Directory for NameIndex {
+    fn holders(&self, name: &str) -> impl Iterator<Item = &Named> {
+        self.with_short_name(name).filter(|container| container.can_serve).map(|container| &*container.named)
+    }
+
+    fn has_namespace(&self, namespace: &str) -> bool {
+        self.candidates(namespace_key(namespace)).any(|(_, container)| container.named.namespace() == Some(namespace))
+    }
+}
+
+fn namespace_key(namespace: &str) -> u64 {
+    key(('.', namespace))
 }
 
 fn key(value: impl Hash) -> u64 {

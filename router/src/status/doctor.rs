@@ -21,11 +21,12 @@ use crate::reconcile::KernelStatus;
 const KUBE_SILENCE: Duration = Duration::from_secs(45);
 
 impl Overview<'_> {
-    /// Returns the health checks, and a warning that `weft status` omits because Docker's own config may refute it.
+    /// Returns the health checks, and the warnings that `weft status` omits because they are often harmless.
     pub(crate) fn doctor(&self) -> Diagnosis {
-        let without_dns = self.docker.without_dns(self.containers).filter(|_| self.answers_names());
+        let partial = docker_dns::partial_answers(self.names, self.containers);
+        let warnings = self.docker.without_dns(self.containers).into_iter().chain(partial);
         Diagnosis::new(
-            self.health().into_iter().chain(without_dns.map(Finding::from)),
+            self.health().into_iter().chain(warnings.filter(|_| self.answers_names()).map(Finding::from)),
             &self.settings.nickname,
         )
     }
@@ -45,7 +46,7 @@ impl Overview<'_> {
         lines.extend(self.network.rotation_problem(self.now).map(Finding::from));
         lines.extend(self.network.membership_problems(self.now).map(Finding::from));
         lines.extend(self.unusable_addresses().map(Finding::from));
-        lines.extend(docker_dns::problems(self.names, self.settings.me).into_iter().map(Finding::from));
+        lines.extend(docker_dns::problems(self.names, self.containers).into_iter().map(Finding::from));
         lines.extend(self.mismatches().into_iter().map(Finding::from));
         lines.extend(self.containers.mtu_problems(self.network).into_iter().map(Finding::from));
         lines.extend(self.network.shared_macs().map(Finding::from));
@@ -65,6 +66,8 @@ impl Overview<'_> {
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
         lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
         lines.extend(self.docker.container_problems(self.containers).into_iter().map(Finding::from));
+        let others = self.policies.other_interfaces();
+        lines.extend(docker_dns::second_resolvers(self.containers, others).into_iter().map(Finding::from));
         lines.extend(unpublished(self.containers).map(Finding::from));
         lines.extend(self.name_server_problem().map(Finding::from));
         lines.extend(self.container_drops().problems(&self.settings.host, self.now).map(Finding::from));
