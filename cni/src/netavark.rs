@@ -157,9 +157,16 @@ fn setup(container: &Container, netns: &str, system: &mut impl System) -> Result
         network_only: names.network_only,
         ..Registration::default()
     };
+    let mut cause = None;
     loop {
         match attach(&add, &registration, system) {
-            Err(error) if error.code == Error::try_again("").code && system.wait_for_router() => {}
+            Err(error) if error.code == Error::try_again("").code => {
+                if !system.wait_for_router() {
+                    // The deadline has cut this attempt short, so only an earlier one knows the cause.
+                    return Err(cause.unwrap_or(error));
+                }
+                cause = Some(error);
+            }
             Err(error) => return Err(error),
             Ok((attached, status)) => {
                 let dns = status.dns.filter(|_| container.network.dns_enabled);

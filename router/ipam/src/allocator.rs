@@ -332,6 +332,13 @@ impl Allocator {
                         "{names} to acknowledge the new owner of a removed host's addresses"
                     ));
                 }
+                if let (Goal::Exactly(number), [_]) = (goal, &unreachable[..]) {
+                    return waiting(&format!(
+                        "{} (unreachable, owns {}): start that host, or run `weft peer remove` if it is gone for good",
+                        self.names(&unreachable),
+                        Ipv4Addr::from(number)
+                    ));
+                }
                 let verb = if unreachable.len() == 1 { "owns" } else { "own" };
                 let silent =
                     format!("{} (unreachable, {verb} addresses that may be free)", self.names(&unreachable));

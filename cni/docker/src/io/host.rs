@@ -45,19 +45,19 @@ impl Host {
         call: impl Fn(&Client) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let client = self.client.clone().within(timeout);
+        let mut cause = None;
         loop {
-            match call(&client) {
-                Err(error)
-                    if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) && client.has_time() =>
-                {
-                    #[expect(
-                        clippy::disallowed_methods,
-                        reason = "a socket that does not exist yet causes no event"
-                    )]
-                    thread::sleep(RETRY_INTERVAL);
-                }
+            let error = match call(&client) {
+                Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => error,
                 result => return result,
+            };
+            if !client.has_time() {
+                // The deadline has cut this attempt short, so only an earlier one knows the cause.
+                return Err(cause.unwrap_or(error));
             }
+            cause = Some(error);
+            #[expect(clippy::disallowed_methods, reason = "a socket that does not exist yet causes no event")]
+            thread::sleep(RETRY_INTERVAL);
         }
     }
 }
