@@ -17,6 +17,7 @@ mod io;
 mod members;
 mod messages;
 mod pool;
+mod pruned;
 mod sandboxes;
 
 use std::path::PathBuf;

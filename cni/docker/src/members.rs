@@ -44,6 +44,8 @@ pub(crate) struct Network {
     containers: Option<BTreeMap<String, Connected>>,
     #[serde(rename = "IPAM", default)]
     ipam: Ipam,
+    #[serde(rename = "Labels")]
+    labels: Option<ContainerLabels>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -62,6 +64,20 @@ struct IpamPool {
 }
 
 impl Network {
+    /// Returns the options of `docker network create` for this network; `None` if Compose creates it.
+    pub(crate) fn options(&self) -> Option<String> {
+        if self.labels.as_ref().is_some_and(|labels| labels.contains_key(PROJECT)) {
+            return None;
+        }
+        let pool = self.ipam.pools.as_ref()?.first()?;
+        let mut options = vec!["--subnet", &pool.subnet];
+        if !pool.ip_range.is_empty() {
+            options.extend(["--ip-range", &pool.ip_range]);
+        }
+        options.extend(self.is_internal.then_some("--internal"));
+        Some(options.join(" "))
+    }
+
     /// Returns the subnets from which the network allocates addresses.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &String> {
         let pools = self.ipam.pools.iter().flatten();

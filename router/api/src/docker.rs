@@ -39,6 +39,12 @@ pub struct DockerHeartbeat {
     /// The subnets from which the Weft networks of this host allocate addresses, such as `10.32.0.0/12`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub pools: BTreeSet<String>,
+    /// The names of the Weft networks of this host.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub networks: BTreeSet<String>,
+    /// The Weft networks that a prune has removed, each with the options that create it again, separated by spaces.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pruned: BTreeMap<String, String>,
 }
 
 /// An option of a Docker container that does not work on a Weft network.

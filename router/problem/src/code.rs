@@ -188,7 +188,7 @@ codes! {
     DockerPluginDown = "docker-plugin-down" [commands],
     /// `weft-docker` cannot use Docker's API, so the names and labels of containers may be stale.
     DockerUnreachable = "docker-unreachable" [],
-    /// `weft-docker` runs, but Docker has no Weft network, as on a host that was set up from files.
+    /// `weft-docker` runs, but Docker has no Weft network, or has pruned one.
     DockerNetworkMissing = "docker-network-missing" [commands],
     /// Docker has accepted an option of a container that does not work on a Weft network.
     DockerOptionIgnored = "docker-option-ignored" [],

@@ -148,6 +148,8 @@ pub struct HostState {
     pub mtu: Option<u32>,
     #[prost(message, repeated, tag = "52")]
     pub stopped: Vec<StoppedContainer>,
+    #[prost(btree_map = "string, string", tag = "53")]
+    pub pruned_networks: BTreeMap<String, String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

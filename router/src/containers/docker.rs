@@ -20,8 +20,11 @@ const TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
 const NETWORK_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(3);
 /// The most containers that a message names.
 const NAMED: usize = 5;
+/// The most pruned networks that are remembered.
+const PRUNED_LIMIT: usize = 16;
 
 const PLUGIN: &str = "weft-docker";
+const CREATE: &str = "docker network create -d weft --ipam-driver weft";
 
 /// What the router knows about the Docker plugin.
 #[derive(Debug)]
@@ -46,7 +49,14 @@ impl DockerPlugin {
         now: Instant,
     ) {
         if let Some(has_networks) = heartbeat.has_networks {
-            containers.edit_host(|host| host.has_docker_networks = has_networks);
+            containers.edit_host(|host| {
+                host.has_docker_networks = has_networks;
+                host.pruned_networks.extend(heartbeat.pruned.clone());
+                host.pruned_networks.retain(|name, _| !heartbeat.networks.contains(name));
+                while host.pruned_networks.len() > PRUNED_LIMIT {
+                    host.pruned_networks.pop_first();
+                }
+            });
         }
         let lacks_network = heartbeat.has_networks == Some(false) && heartbeat.error.is_none();
         let without_network_since = lacks_network.then(|| self.without_network_since.unwrap_or(now));
@@ -83,11 +93,15 @@ impl DockerPlugin {
                 restart(host),
             ));
         }
+        let pruned = &containers.host().pruned_networks;
+        if !pruned.is_empty() && self.last.as_ref()?.error.is_none() {
+            return Some(pruned_networks(pruned, host));
+        }
         let lacks_network = self
             .without_network_since
             .is_some_and(|since| now.saturating_duration_since(since) >= NETWORK_TIMEOUT);
         if let Some(range) = containers.settings.range.filter(|_| lacks_network) {
-            let create = format!("docker network create -d weft --ipam-driver weft --subnet {range} weft");
+            let create = format!("{CREATE} --subnet {range} weft");
             return Some(Finding::warning(
                 Code::DockerNetworkMissing,
                 PLUGIN,
@@ -185,6 +199,17 @@ fn unprotected_address(
         "another container can take the static address {address} while {name} is stopped, as at a reboot"
     );
     Some(Problem::warning(Code::StaticAddressUnprotected, name, message, remedy))
+}
+
+/// Reports the networks that a prune has removed, given by name and options.
+fn pruned_networks(pruned: &BTreeMap<String, String>, host: &Host) -> Finding {
+    let names = Vec::from_iter(pruned.keys().cloned()).join(", ");
+    let mut remedy = Remedy::new("create each again; then remove with `docker network rm` what you no longer need");
+    for (name, options) in pruned {
+        remedy = remedy.with(host.run(CREATE.split(' ').chain(options.split_whitespace()).chain([name.as_str()])));
+    }
+    let message = format!("Docker has pruned these Weft networks, so no container can start on them: {names}");
+    Finding::warning(Code::DockerNetworkMissing, names, message, remedy)
 }
 
 /// Says how to start the plugin again.

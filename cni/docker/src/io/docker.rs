@@ -28,7 +28,7 @@ const LIST_STOPPED: &str = "/containers/json?all=1&filters=%7B%22status%22%3A%5B
 /// Maximum response size in bytes.
 const ANSWER_LIMIT: usize = 64 << 20;
 /// The events that change the networks, or a container's names, connections or health.
-const EVENTS: [&str; 10] = [
+const EVENTS: [&str; 11] = [
     "create",
     "destroy",
     "connect",
@@ -39,6 +39,7 @@ const EVENTS: [&str; 10] = [
     "pause",
     "unpause",
     "kill",
+    "prune",
 ];
 
 /// Docker's configuration file.
@@ -69,7 +70,9 @@ pub(crate) struct Events {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Event {
-    action: String,
+    #[serde(rename = "Type")]
+    kind: String,
+    pub(crate) action: String,
     actor: Actor,
 }
 
@@ -92,6 +95,11 @@ impl Event {
     pub(crate) fn container(&self) -> &str {
         let is_connection = matches!(self.action.as_str(), "connect" | "disconnect");
         self.actor.attributes.get("container").filter(|_| is_connection).unwrap_or(&self.actor.id)
+    }
+
+    /// The name of the network, if the event is about networks. It is empty for a prune.
+    pub(crate) fn network(&self) -> Option<&str> {
+        (self.kind == "network").then(|| self.actor.attributes.get("name").map_or("", String::as_str))
     }
 
     /// The signal that Docker has sent to the container, if this is a `kill` event.

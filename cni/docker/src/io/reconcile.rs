@@ -23,6 +23,7 @@ use super::docker::{Docker, Event, has_default_dns};
 use super::host::Host;
 use super::resolver::{Redirects, Resolver};
 use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
+use crate::pruned::Pruned;
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,6 +105,7 @@ pub(crate) struct Reconciler {
     unchanged: RefCell<BTreeSet<String>>,
     /// The names of the internal networks.
     internal: RefCell<BTreeSet<String>>,
+    pruned: RefCell<Pruned>,
     needs_scan: Notify,
 }
 
@@ -118,6 +120,7 @@ impl Reconciler {
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
             internal: RefCell::default(),
+            pruned: RefCell::default(),
             needs_scan: Notify::new(),
         }
     }
@@ -147,6 +150,9 @@ impl Reconciler {
         loop {
             let event = events.next().await?;
             self.note_stop(&event).await;
+            if let Some(name) = event.network() {
+                self.pruned.borrow_mut().handle_event(&event.action, event.subject(), name, Instant::now().into_std());
+            }
             self.unchanged.borrow_mut().remove(event.container());
             self.needs_scan.notify_one();
         }
@@ -213,6 +219,7 @@ impl Reconciler {
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let ours = networks.iter().filter(|network| network.driver == self.driver);
         let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
+        ours.clone().for_each(|network| self.pruned.borrow_mut().handle_listed(network));
         let pools = ours.flat_map(Network::pools).cloned().collect();
         let internal = networks.iter().filter(|network| network.is_internal);
         self.internal.replace(internal.map(|network| network.name.clone()).collect());
@@ -226,6 +233,8 @@ impl Reconciler {
         {
             heartbeat.ignored_options.insert(name, vec![ignored]);
         }
+        heartbeat.networks = weft_networks;
+        heartbeat.pruned.clone_from(&self.pruned.borrow().networks);
         let resolvers = self.host_resolvers(&attachments).await;
         self.findings.send_replace(Findings { heartbeat, resolvers });
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {
