@@ -77,7 +77,7 @@ test-without-root: ### for root: `make test` as an ordinary user, with the same 
 	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
-  e2e-package e2e-upgrade e2e-podman e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
+  e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
@@ -200,9 +200,13 @@ e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `wef
 	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
 	  test $(TESTED) --test=podman
 
-e2e-docker-13: tested ### the tests of policies with Docker and of saved rules, on the Docker and nft of Debian 13
+# SEED=7: the first seed; by default, every run has new ones.
+e2e-names: tested ### 100 random sets of containers, on Docker's bridge driver and on Weft
+	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=100 $(RUN_TESTS) --test=e2e -- docker::differential
+
+e2e-docker-13: tested ### the tests of policies, names, restarts and saved rules, on the Docker and nft of Debian 13
 	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "docker.io docker-cli nftables"]' \
-	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker saved_rules
+	  test $(TESTED) --test=e2e -- --test-threads=1 policy_docker docker::differential docker::restarts saved_rules
 
 # DEBIAN=12: only this release. QUICK=1: only the part that CI runs.
 e2e-kernel: tested ### the important tests of real hosts on the kernels of Debian 12 and 13, in a virtual machine

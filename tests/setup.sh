@@ -151,18 +151,24 @@ case $part in
   test) reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests and simulations will run: $reason" >&2 ;;
 esac
 
-# Prometheus and promtool check the alerts in examples/monitoring. If the package were installed, it would start a server.
-if [ "$part" = test-all ] && ! { command -v promtool && command -v prometheus; } >/dev/null && command -v apt-get >/dev/null; then
-  echo "setup: unpacking Prometheus and promtool from the Debian package prometheus"
+# Takes programs out of a package that would start a server if it were installed.
+extract() { # PACKAGE PATH...
+  local package=$1 paths=("${@:2}") dir
+  ! hash "${paths[@]##*/}" 2>/dev/null || return 0
+  echo "setup: unpacking from the Debian package $package: ${paths[*]##*/}"
   dir=$(mktemp -d)
   (
     cd "$dir"
     [ "${#missing[@]}" -gt 0 ] || "${as_root[@]}" apt-get update -qq
-    apt-get download -qq -o APT::Sandbox::User="$(id -un)" prometheus
-    dpkg-deb --fsys-tarfile prometheus_*.deb | tar -x ./usr/bin/promtool ./usr/bin/prometheus
+    apt-get download -qq -o APT::Sandbox::User="$(id -un)" "$package"
+    dpkg-deb --fsys-tarfile "$package"_*.deb | tar -x "${paths[@]}"
+    "${as_root[@]}" install "${paths[@]}" /usr/local/bin/
   )
-  "${as_root[@]}" install "$dir"/usr/bin/{promtool,prometheus} /usr/local/bin/
   rm -r "$dir"
+}
+if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
+  extract prometheus ./usr/bin/promtool ./usr/bin/prometheus # for the alerts in examples/monitoring
+  extract nginx ./usr/sbin/nginx
 fi
 
 # Unpacks packages with those that they need, unless the directory has the file.

@@ -45,7 +45,7 @@ pub fn query(name: &str) -> Vec<u8> {
 /// # Errors
 /// When no answer comes.
 pub fn ask(from: &Netns, name: &str) -> Result<Code> {
-    Ok(Code::of(*exchange(from, name)?.first_chunk().context("the answer has no header")?))
+    Ok(Code::of(*exchange(from, NAME_SERVER, name)?.first_chunk().context("the answer has no header")?))
 }
 
 /// Sends one query over UDP, and returns the address if the answer has exactly one record.
@@ -53,16 +53,31 @@ pub fn ask(from: &Netns, name: &str) -> Result<Code> {
 /// # Errors
 /// When no answer comes.
 pub fn resolve(from: &Netns, name: &str) -> Result<Option<Ipv4Addr>> {
-    let answer = exchange(from, name)?;
+    let answer = exchange(from, NAME_SERVER, name)?;
     // The numbers of answer, authority and additional records.
     let has_one_record = answer.get(6..12) == Some(&[0, 1, 0, 0, 0, 0]);
     Ok(answer.last_chunk::<4>().filter(|_| has_one_record).map(|octets| Ipv4Addr::from(*octets)))
 }
 
-fn exchange(from: &Netns, name: &str) -> Result<Vec<u8>> {
+/// Sends one query to Docker's resolver in a container, and returns the addresses in the answer.
+///
+/// # Errors
+/// When no answer comes.
+pub fn ask_docker(from: &Netns, name: &str) -> Result<Vec<Ipv4Addr>> {
+    let answer = exchange(from, SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53), name)?;
+    let records = answer.get(query(name).len()..).context("the answer has no question")?;
+    // The type A, the class IN, a TTL, and four bytes of data.
+    let address = |bytes: &[u8]| match *bytes {
+        [0, 1, 0, 1, _, _, _, _, 0, 4, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
+        _ => None,
+    };
+    Ok(records.windows(14).filter_map(address).collect())
+}
+
+fn exchange(from: &Netns, server: SocketAddrV4, name: &str) -> Result<Vec<u8>> {
     let socket = from.run(|| Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?))?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.send_to(&query(name), NAME_SERVER)?;
+    socket.send_to(&query(name), server)?;
     let mut answer = [0; 512];
     let length = socket.recv(&mut answer).with_context(|| format!("no answer about {name}"))?;
     Ok(answer[..length].to_vec())

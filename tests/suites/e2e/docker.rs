@@ -1,8 +1,11 @@
 //! Docker's containers on two hosts: one network, names, restarts, and nothing left at the end.
 
+mod differential;
 mod options;
+mod restarts;
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
 use weft_tests::problems::{Code, find, wait_ended, wait_problem};
-use weft_tests::{Docker, Host, deadline, scenario};
+use weft_tests::{Docker, Host, Netns, deadline, scenario};
 
 const SOON: Duration = Duration::from_secs(15);
 /// On a busy machine, Docker takes long to start containers.
@@ -18,6 +21,19 @@ const SERVICES: Duration = Duration::from_secs(60);
 
 /// The setup commands that a user runs on every host.
 const CREATE: [&str; 7] = ["network", "create", "-d", "weft", "--ipam-driver", "weft", "mynet"];
+
+/// Runs a command of Docker's client whose arguments have no spaces.
+fn words(docker: &Docker, line: &str) -> Result<String> {
+    docker.expect(&Vec::from_iter(line.split_whitespace()))
+}
+
+/// Returns the network namespace and the address of a running container.
+fn enter(docker: &Docker, name: &str) -> Result<(Netns, Ipv4Addr)> {
+    let format = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+    let printed = docker.expect(&["inspect", "-f", format, name])?;
+    let (pid, address) = printed.split_once(' ').context("the container has no address")?;
+    Ok((Netns::of_process("docker", pid.parse()?)?, address.parse()?))
+}
 
 /// Waits until a container gets an answer to its ping.
 fn wait_pings(docker: &Docker, from: &str, to: &str) -> Result<()> {

@@ -77,9 +77,12 @@ fn containers_have_names_and_published_ports_also_after_a_restart() -> Result<()
         )?;
         shell(two, "podman network create -d weft -o mtu=1300 --label com.docker.compose.project=shop shop")?;
         shell(two, &format!("{run} --network shop --name db -h back.lab --ip 10.32.0.77 {SERVER}"))?;
+        shell(two, &format!("{run} --network weft --name client {SERVER}"))?;
         for name in ["web", "www", "front", "api.example.org"] {
-            wait_page(two, "podman exec db", name, "front")?;
+            wait_page(two, "podman exec client", name, "front")?;
         }
+        let alias = two.run("podman exec db busybox nslookup www.weft.internal", "")?;
+        ensure!(alias.stdout.contains("NXDOMAIN"), "an alias leaves its network: {alias:?}");
         wait_page(one, "podman exec web", "db.shop", "back.lab")?;
         wait_page(one, "podman exec web", "10.32.0.77", "back.lab")?;
         let reverse = shell(one, "podman exec web busybox nslookup 10.32.0.77")?;
@@ -88,10 +91,20 @@ fn containers_have_names_and_published_ports_also_after_a_restart() -> Result<()
         wait_page(two, "", "192.0.2.1:8081", "front")?;
         ensure!(shell(two, "podman exec db busybox ip link")?.contains("mtu 1300"));
 
-        shell(one, "podman restart web")?;
+        let address = || shell(one, "podman inspect -f '{{.NetworkSettings.Networks.weft.IPAddress}}' web");
+        let before = address()?;
+        shell(one, "podman stop web; podman start web")?;
+        ensure!(address()? == before, "web has lost {before}");
         wait_page(two, "podman exec db", "web", "front")?;
-        wait_page(two, "podman exec db", "api.example.org", "front")?;
+        wait_page(two, "podman exec client", "api.example.org", "front")?;
         wait_page(two, "", "192.0.2.1:8081", "front")?;
+
+        let is_warned = || Ok(shell(two, "./weft status -o json")?.contains("client is also on"));
+        shell(two, "podman network create back && podman network connect back client")?;
+        deadline::until_true("status names the container with two resolvers", SOON, is_warned)?;
+        shell(two, "podman network disconnect back client")?;
+        deadline::until_true("the warning ends", SOON, || Ok(!is_warned()?))?;
+        shell(two, "podman rm --force client")?;
 
         refused(one, &format!("{run} --network weft --network-alias a..b {SERVER}"), "would not resolve")?;
         refused(two, "podman network connect weft db", "only one Weft network")?;

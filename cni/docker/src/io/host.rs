@@ -79,3 +79,19 @@ impl System for Host {
         self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_deadline_does_not_hide_what_the_router_has_said() {
+        let host = Host::new(PathBuf::new(), Docker::new(PathBuf::new()));
+        let errors = std::cell::Cell::new(0);
+        let result = host.repeat::<()>(Duration::from_secs(1), |client| {
+            let is_answered = errors.replace(errors.get() + 1) == 0 || client.has_time();
+            Err(ApiError::not_now(if is_answered { "host2 is unreachable" } else { "timed out" }))
+        });
+        assert_eq!(result.unwrap_err().message, "host2 is unreachable");
+    }
+}

@@ -107,7 +107,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 /// Gives a host a `docker` and a `docker-compose` that use its own daemon, and `problems`, which prints its status.
-fn install_commands(host: &Host, docker: &Docker) -> Result<()> {
+pub(super) fn install_commands(host: &Host, docker: &Docker) -> Result<()> {
     let directory = host.socket().with_file_name("bin");
     fs::create_dir_all(&directory)?;
     let engine = format!("PATH=${{PATH#*:}} DOCKER_HOST={}", docker.url());
