@@ -14,7 +14,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, network_name, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames, Status,
+    ApiError, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames,
+    Status, network_name,
 };
 
 use crate::{Document, error::Error, system::System, verbs};
@@ -204,7 +205,8 @@ fn attach(
 
 fn register(id: &str, registration: &Registration, system: &mut impl System) -> Result<Response, ApiError> {
     let mut send = |registration| system.send(&Request::Register { id: id.to_owned(), registration });
-    send(registration.clone()).or_else(|refusal| send(registration.for_older_router(&refusal).ok_or(refusal)?))
+    send(registration.clone())
+        .or_else(|refusal| send(registration.for_older_router(&refusal).ok_or(refusal)?))
 }
 
 /// Returns what Podman shows in `podman inspect`, and writes into the container's `resolv.conf`.

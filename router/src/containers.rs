@@ -232,7 +232,8 @@ impl Containers {
         } else {
             let (new, id) = (&mut request.attachment, key.allocation_id());
             if new.addresses.is_empty() {
-                new.addresses = settings.with_length(self.former_address(new, request.within, addresses).as_slice());
+                new.addresses =
+                    settings.with_length(self.former_address(new, request.within, addresses).as_slice());
             }
             new.addresses = assign(addresses, &id, &new.addresses, request.within, &settings, now)?;
             new.mac = request.mac.unwrap_or_else(|| MacAddr::from_ip(new.addresses[0].addr()));

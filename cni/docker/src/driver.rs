@@ -18,7 +18,8 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status, StoppedContainer,
+    ApiError, CniAdd, CniAttached, CniName, DNS_ADDRESS, DOCKER_NETNS, ErrorCode, Request, Response, Status,
+    StoppedContainer,
 };
 
 use crate::messages::{CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool};
@@ -159,7 +160,8 @@ fn request_address(request: &RequestAddress, system: &impl System) -> Answer {
 /// Docker does not say for which container it asks. Those that start at the same moment may therefore exchange their
 /// addresses, as on a bridge, unless they differ in namespace or network.
 fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Option<Ipv4Addr>, String> {
-    let list = || match system.send(&Request::IpamStopped { cidr: pool.ip_range.to_string() }, START_TIMEOUT) {
+    let list = || match system.send(&Request::IpamStopped { cidr: pool.ip_range.to_string() }, START_TIMEOUT)
+    {
         Ok(Response::Stopped(stopped)) => Ok(stopped),
         Err(error) if matches!(error.code, ErrorCode::NoRouter | ErrorCode::NotNow) => Err(text(error)),
         _ => Ok(Vec::new()), // An older router remembers none.
@@ -171,15 +173,22 @@ fn claim_former_address(id: &str, pool: Pool, system: &impl System) -> Result<Op
         starting.retain(|container| waiting.contains(container));
     }
     tracing::debug!(id, ?starting, "looked for the container that asks for an address");
-    if starting.windows(2).any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network) {
+    if starting.windows(2).any(|two| two[0].namespace != two[1].namespace || two[0].network != two[1].network)
+    {
         return Ok(None);
     }
     starting.sort_by_key(|container| container.address);
     for StoppedContainer { address, .. } in starting {
-        let claim = Request::IpamClaim { id: id.to_owned(), cidr: address.to_string(), timeout_ms: ADDRESS_TIMEOUT_MS };
+        let claim = Request::IpamClaim {
+            id: id.to_owned(),
+            cidr: address.to_string(),
+            timeout_ms: ADDRESS_TIMEOUT_MS,
+        };
         match system.send(&claim, START_TIMEOUT) {
             Ok(_) => return Ok(Some(address)),
-            Err(error) if error.code == ErrorCode::Failed => tracing::debug!(%error, "a former address is taken"),
+            Err(error) if error.code == ErrorCode::Failed => {
+                tracing::debug!(%error, "a former address is taken")
+            }
             Err(error) => return Err(text(error)),
         }
     }

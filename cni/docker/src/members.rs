@@ -414,7 +414,9 @@ mod tests {
         let names = container.names("docker/e1").unwrap();
         assert_eq!(Vec::from_iter(names.full), ["1a2b3c4d5e6f", "shop-web-1", "web"]);
         assert_eq!(names.aliases, ["shop-web-1", "web.example"]);
-        assert!(names.network_only.contains(&"web".into()) && !names.network_only.contains(&"shop-web-1".into()));
+        assert!(
+            names.network_only.contains(&"web".into()) && !names.network_only.contains(&"shop-web-1".into())
+        );
         assert_eq!(container.network("docker/e1").unwrap(), "shop_default");
     }
 

@@ -101,8 +101,10 @@ impl InterfaceDiscovery {
                     }
                 });
             }
-            let (ours, foreign): (Vec<&String>, Vec<_>) = ends.into_iter().partition(|end| self.is_ours(&host, end));
-            let bridges: BTreeSet<_> = foreign.iter().filter_map(|end| host.actual.links[*end].bridge.clone()).collect();
+            let (ours, foreign): (Vec<&String>, Vec<_>) =
+                ends.into_iter().partition(|end| self.is_ours(&host, end));
+            let bridges: BTreeSet<_> =
+                foreign.iter().filter_map(|end| host.actual.links[*end].bridge.clone()).collect();
             for end in &ours {
                 found.bridges.extend((!bridges.is_empty()).then(|| ((*end).clone(), bridges.clone())));
                 let siblings = ours.iter().filter(|other| *other != end);

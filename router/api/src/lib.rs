@@ -70,8 +70,9 @@ pub use membership::{
     Founded, IssuedToken, JoinedHost, ListedToken, RemovedPeer, Role, Sensitive, TokenState,
 };
 pub use names::{
-    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, PODMAN_NETWORK, Registration, RuntimeNames, best_name_first,
-    container_name, default_name, dns_name, full_name, is_short_id, network_name, parse_full_name, project_namespace, split_name,
+    DNS_ADDRESS, DNS_DOMAIN, DOCKER_NETNS, NAMES_LIMIT, PODMAN_NETWORK, Registration, RuntimeNames,
+    best_name_first, container_name, default_name, dns_name, full_name, is_short_id, network_name,
+    parse_full_name, project_namespace, split_name,
 };
 pub use netns::{Descriptors, Namespace, NetnsError};
 pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, PolicyView, SentPolicies};

@@ -35,7 +35,8 @@ impl Scope<'_> {
         let Some(owner) = self.owner(name, directory) else {
             return self.short(name, directory).or_else(|| self.with_network(name, directory));
         };
-        let is_owners_alias = |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
+        let is_owners_alias =
+            |holder: &Named| holder.namespace() == Some(owner) && self.shares_network(holder);
         self.resolve_in_domain(name, directory).or_else(|| self.select(name, directory, is_owners_alias))
     }
 
@@ -57,7 +58,8 @@ impl Scope<'_> {
     /// Looks in the client's namespace, then on its network, and last among the containers without a namespace.
     fn short<'d>(self, name: &str, directory: &'d impl Directory) -> Option<Vec<&'d Named>> {
         let in_namespace = |holder: &Named| {
-            let is_visible = || self.network.is_none() || self.shares_network(holder) || holder.is_called(name);
+            let is_visible =
+                || self.network.is_none() || self.shares_network(holder) || holder.is_called(name);
             self.namespace.is_some() && holder.namespace() == self.namespace && is_visible()
         };
         let without_namespace = |holder: &Named| holder.namespace().is_none() && holder.is_called(name);
@@ -88,7 +90,8 @@ impl Scope<'_> {
             return None;
         }
         if differ(found.iter().map(|holder| holder.namespace())) {
-            let kept = self.namespace.filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
+            let kept =
+                self.namespace.filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));
             found.retain(|holder| holder.namespace() == kept);
         }
         if differ(found.iter().filter_map(|holder| holder.network())) {
@@ -121,7 +124,8 @@ mod tests {
         let words = Vec::from_iter(text.split(' '));
         let Scope { namespace, network } = scope(words[0]);
         let RuntimeNames { full, aliases, network_only, .. } =
-            RuntimeNames::new([words[1]], words[2..].iter().copied(), namespace).confine_except(&[Some(words[1])]);
+            RuntimeNames::new([words[1]], words[2..].iter().copied(), namespace)
+                .confine_except(&[Some(words[1])]);
         let network = network.map(str::to_owned);
         let registration = Registration { aliases, network, network_only, ..Registration::default() };
         Named { names: full.into_iter().collect(), registration, ..Named::default() }
@@ -147,7 +151,11 @@ mod tests {
         for name in ["db", "db.weft.internal"] {
             check(
                 &["shop/back db", "blog/front a db", "/ db"],
-                &[("shop/front", name, Some(&[0])), ("/front", name, Some(&[1])), ("wiki/wiki", name, Some(&[2]))],
+                &[
+                    ("shop/front", name, Some(&[0])),
+                    ("/front", name, Some(&[1])),
+                    ("wiki/wiki", name, Some(&[2])),
+                ],
             );
         }
     }

@@ -127,7 +127,8 @@ impl Zone {
     /// Looks up a name such as `ip-10-32-0-7`.
     fn by_address_name(&self, name: &str) -> Option<Vec<&Named>> {
         let holders = self.at(address_in(name)?);
-        let found: Vec<&Named> = holders.filter(|holder| holder.address_name().as_deref() == Some(name)).collect();
+        let found: Vec<&Named> =
+            holders.filter(|holder| holder.address_name().as_deref() == Some(name)).collect();
         (!found.is_empty()).then_some(found)
     }
 

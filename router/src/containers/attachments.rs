@@ -11,7 +11,8 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration, best_name_first,
+    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration,
+    best_name_first,
 };
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};

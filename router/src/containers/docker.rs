@@ -204,11 +204,14 @@ fn unprotected_address(
 /// Reports the networks that a prune has removed, given by name and options.
 fn pruned_networks(pruned: &BTreeMap<String, String>, host: &Host) -> Finding {
     let names = Vec::from_iter(pruned.keys().cloned()).join(", ");
-    let mut remedy = Remedy::new("create each again; then remove with `docker network rm` what you no longer need");
+    let mut remedy =
+        Remedy::new("create each again; then remove with `docker network rm` what you no longer need");
     for (name, options) in pruned {
-        remedy = remedy.with(host.run(CREATE.split(' ').chain(options.split_whitespace()).chain([name.as_str()])));
+        remedy =
+            remedy.with(host.run(CREATE.split(' ').chain(options.split_whitespace()).chain([name.as_str()])));
     }
-    let message = format!("Docker has pruned these Weft networks, so no container can start on them: {names}");
+    let message =
+        format!("Docker has pruned these Weft networks, so no container can start on them: {names}");
     Finding::warning(Code::DockerNetworkMissing, names, message, remedy)
 }
 

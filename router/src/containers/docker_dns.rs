@@ -21,7 +21,7 @@ const PODMAN_DEFAULT_BRIDGE: &str = "podman0";
 
 /// Reports the names that lead a container of this host to the wrong one, and the aliases that lead nowhere.
 pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    let local = index.on(containers.settings.me);
+    let local = index.on(containers.settings.me).filter(|container| container.can_serve);
     let aliases = local.flat_map(|container| foreign_aliases(&container.named, index));
     let queries = queries(index, containers).into_iter();
     let shadowed = queries.filter_map(|query| query.other_project().or_else(|| query.failed_replica()));
@@ -30,12 +30,16 @@ pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Proble
 
 /// Reports the names of which Docker knows only some containers. Most clients are content with those.
 pub(crate) fn partial_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    queries(index, containers).iter().filter_map(|query| query.partial().or_else(|| query.ambiguous())).collect()
+    queries(index, containers)
+        .iter()
+        .filter_map(|query| query.partial().or_else(|| query.ambiguous()))
+        .collect()
 }
 
 /// Reports the Podman containers that are also on a bridge network, whose resolver may be asked instead of ours.
 pub(crate) fn second_resolvers(containers: &Containers, others: &SecondaryInterfaces) -> Vec<Problem> {
-    let of_podman = containers.iter().filter(|container| container.is_podman() && containers.settings.kernel.dns);
+    let of_podman =
+        containers.iter().filter(|container| container.is_podman() && containers.settings.kernel.dns);
     let problems = of_podman.filter_map(|container| {
         let bridges = others.bridges.get(&container.key.host_veth(&containers.settings)?)?;
         let bridge = bridges.iter().find(|bridge| *bridge != PODMAN_DEFAULT_BRIDGE)?;
@@ -56,10 +60,13 @@ pub(crate) fn second_resolvers(containers: &Containers, others: &SecondaryInterf
     problems.take(REPORT_LIMIT).collect()
 }
 
-/// Reports the aliases of a container that are qualified names of another namespace.
+/// Reports the aliases of a container that are the qualified names of others.
 fn foreign_aliases(container: &Named, index: &NameIndex) -> impl Iterator<Item = Problem> {
     container.registration.aliases.iter().filter_map(move |alias| {
-        let owner = container.scope().owner(alias, index).filter(|owner| container.namespace() != Some(owner))?;
+        let owner = container.scope().owner(alias, index)?;
+        if container.scope().resolve(alias, index).is_some_and(|found| found.contains(&container)) {
+            return None;
+        }
         Some(Problem::warning(
             Code::NameShadowed,
             alias,
@@ -104,8 +111,15 @@ fn queries<'a>(index: &'a NameIndex, containers: &Containers) -> Vec<Query<'a>> 
             answers.entry((network, name)).or_default().push(&container.named);
         }
     }
-    let clients: BTreeMap<_, Rc<[_]>> = clients.into_iter().map(|(network, all)| (network, all.into())).collect();
-    let query = |((network, name), answer)| Query { name, network, answer, clients: Rc::clone(&clients[&network]), index };
+    let clients: BTreeMap<_, Rc<[_]>> =
+        clients.into_iter().map(|(network, all)| (network, all.into())).collect();
+    let query = |((network, name), answer)| Query {
+        name,
+        network,
+        answer,
+        clients: Rc::clone(&clients[&network]),
+        index,
+    };
     answers.into_iter().map(query).collect()
 }
 
@@ -115,11 +129,17 @@ impl Query<'_> {
         let with_name: BTreeSet<&str> = self.index.holders(self.name).filter_map(Named::namespace).collect();
         let mut scopes = BTreeSet::new();
         for client in self.clients.iter() {
-            scopes.insert(Scope { namespace: client.namespace.filter(|own| with_name.contains(own)), ..*client });
+            scopes.insert(Scope {
+                namespace: client.namespace.filter(|own| with_name.contains(own)),
+                ..*client
+            });
         }
         // `foreign_aliases` reports a name that has an owner.
         let is_owned = |scope: &Scope<'_>| scope.owner(self.name, self.index).is_some();
-        scopes.into_iter().filter(move |scope| !is_owned(scope)).filter_map(|scope| scope.resolve(self.name, self.index))
+        scopes
+            .into_iter()
+            .filter(move |scope| !is_owned(scope))
+            .filter_map(|scope| scope.resolve(self.name, self.index))
     }
 
     /// Says how to reach a container by a name that Docker leaves to the router.
@@ -138,7 +158,9 @@ impl Query<'_> {
             Some((meant, *self.answer.iter().find(|other| other.namespace() != meant.namespace())?))
         })?;
         let project = |container: &Named| {
-            container.namespace().map_or("no project".to_owned(), |namespace| format!("the project {namespace}"))
+            container
+                .namespace()
+                .map_or("no project".to_owned(), |namespace| format!("the project {namespace}"))
         };
         Some(Problem::warning(
             Code::NameShadowed,
@@ -157,13 +179,27 @@ impl Query<'_> {
     /// Reports a local replica that has failed and still gets local clients, although another is ready.
     fn failed_replica(&self) -> Option<Problem> {
         let name = self.name;
-        let has_failed = |replica: &&Named| matches!(replica.registration.health, Health::Unhealthy | Health::Paused);
-        let failed = self.answer.iter().copied().find(has_failed).filter(|_| self.clients.len() > self.answer.len())?;
-        failed.scope().resolve(name, self.index)?.iter().find(|replica| replica.registration.health.is_ready())?;
+        let has_failed =
+            |replica: &&Named| matches!(replica.registration.health, Health::Unhealthy | Health::Paused);
+        let failed = self
+            .answer
+            .iter()
+            .copied()
+            .find(has_failed)
+            .filter(|_| self.clients.len() > self.answer.len())?;
+        failed
+            .scope()
+            .resolve(name, self.index)?
+            .iter()
+            .find(|replica| replica.registration.health.is_ready())?;
         Some(Problem::warning(
             Code::NameShadowed,
             full_name(name, failed.namespace()),
-            format!("Docker resolves {name} to {} on this host, which is {}", shown(failed), failed.registration.health),
+            format!(
+                "Docker resolves {name} to {} on this host, which is {}",
+                shown(failed),
+                failed.registration.health
+            ),
             format!("repair or stop that replica, or {}, which leaves it out", self.advice(failed)),
         ))
     }
@@ -176,7 +212,10 @@ impl Query<'_> {
         Some(Problem::warning(
             Code::NamePartial,
             full_name(name, local.namespace()),
-            format!("on the network {network}, Docker resolves {name} to {}, but several projects have one", shown(local)),
+            format!(
+                "on the network {network}, Docker resolves {name} to {}, but several projects have one",
+                shown(local)
+            ),
             format!("from outside its project, {}", self.advice(local)),
         ))
     }
@@ -187,7 +226,7 @@ impl Query<'_> {
         self.answer.iter().find_map(|local| {
             let replicas = local.scope().resolve(name, self.index)?;
             let known = replicas.iter().filter(|replica| self.answer.contains(replica)).count();
-            (known < replicas.len()).then(|| {
+            (1..replicas.len()).contains(&known).then(|| {
                 Problem::warning(
                     Code::NamePartial,
                     full_name(name, local.namespace()),

@@ -206,7 +206,8 @@ impl Directory for NameIndex {
     }
 
     fn has_namespace(&self, namespace: &str) -> bool {
-        self.candidates(namespace_key(namespace)).any(|(_, container)| container.named.namespace() == Some(namespace))
+        self.candidates(namespace_key(namespace))
+            .any(|(_, container)| container.named.namespace() == Some(namespace))
     }
 }
 

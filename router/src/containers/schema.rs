@@ -49,7 +49,10 @@ impl Schema for Registered {
         let health = HEALTH.into_iter().zip(0..).find(|(_, number)| *number == wire.health);
         let health = health.map_or(Health::Unknown, |(health, _)| health);
         let wire::Registration { aliases, network, network_only, cannot_serve, is_internal, .. } = wire;
-        Ok(Self { registration: Registration { aliases, network, network_only, health, is_internal }, cannot_serve })
+        Ok(Self {
+            registration: Registration { aliases, network, network_only, health, is_internal },
+            cannot_serve,
+        })
     }
 }
 

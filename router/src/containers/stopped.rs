@@ -23,7 +23,10 @@ impl Containers {
         addresses: &Addresses,
     ) -> impl Iterator<Item = &StoppedContainer> {
         let is_free = addresses.allocator.as_ref().map(|allocator| allocator.allocatable(within));
-        self.host.stopped.iter().filter(move |stopped| is_free.as_ref().is_some_and(|is_free| is_free(stopped.address)))
+        self.host
+            .stopped
+            .iter()
+            .filter(move |stopped| is_free.as_ref().is_some_and(|is_free| is_free(stopped.address)))
     }
 
     /// Returns the address that a starting container had before, if it is free.
@@ -39,7 +42,8 @@ impl Containers {
 
     pub(super) fn note_stopped(&mut self, ended: &Attachment) {
         // A start that failed before Docker named the container leaves the address with its last user.
-        let Some(address) = ended.addresses.first().map(Ipv4Net::addr).filter(|_| !ended.awaits_docker()) else {
+        let Some(address) = ended.addresses.first().map(Ipv4Net::addr).filter(|_| !ended.awaits_docker())
+        else {
             return;
         };
         let id = short_id(ended);

@@ -220,7 +220,8 @@ fn containers_that_start_together_get_no_address_of_another_namespace() {
         namespace: Some(namespace.to_owned()),
         network: None,
     };
-    let request = address("10.32.5.0/24 10.32.5.0/24", "", &json!({"com.docker.network.endpoint.macaddress": MAC}));
+    let request =
+        address("10.32.5.0/24 10.32.5.0/24", "", &json!({"com.docker.network.endpoint.macaddress": MAC}));
     for (namespace, expected) in [("shop", "10.32.5.7/24"), ("blog", "10.32.5.1/24")] {
         let fake = Fake { starting: vec![stopped(8, "shop"), stopped(7, namespace)], ..Fake::new() };
         assert_eq!(fake.docker("IpamDriver.RequestAddress", &request)["Address"], expected);

@@ -24,7 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long Docker must answer none of the pending requests for them to count as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 /// Lists the containers that could start again. The filter is `{"status":["exited","restarting"]}`, URL-encoded.
-const LIST_STOPPED: &str = "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
+const LIST_STOPPED: &str =
+    "/containers/json?all=1&filters=%7B%22status%22%3A%5B%22exited%22%2C%22restarting%22%5D%7D";
 /// Maximum response size in bytes.
 const ANSWER_LIMIT: usize = 64 << 20;
 /// The events that change the networks, or a container's names, connections or health.

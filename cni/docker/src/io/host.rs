@@ -56,7 +56,10 @@ impl Host {
                 return Err(cause.unwrap_or(error));
             }
             cause = Some(error);
-            #[expect(clippy::disallowed_methods, reason = "a socket that does not exist yet causes no event")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "a socket that does not exist yet causes no event"
+            )]
             thread::sleep(RETRY_INTERVAL);
         }
     }

@@ -151,7 +151,12 @@ impl Reconciler {
             let event = events.next().await?;
             self.note_stop(&event).await;
             if let Some(name) = event.network() {
-                self.pruned.borrow_mut().handle_event(&event.action, event.subject(), name, Instant::now().into_std());
+                self.pruned.borrow_mut().handle_event(
+                    &event.action,
+                    event.subject(),
+                    name,
+                    Instant::now().into_std(),
+                );
             }
             self.unchanged.borrow_mut().remove(event.container());
             self.needs_scan.notify_one();

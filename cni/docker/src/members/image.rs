@@ -41,7 +41,8 @@ impl Container {
 
     /// Removes the project if it may come from the image, which is `None` if Docker no longer has it.
     pub(crate) fn drop_inherited_project(&mut self, image: Option<&Image>) {
-        let is_given = |key| self.label(key).zip(image).is_some_and(|(own, image)| image.label(key) != Some(own));
+        let is_given =
+            |key| self.label(key).zip(image).is_some_and(|(own, image)| image.label(key) != Some(own));
         if !is_given(PROJECT) && !is_given(CONFIG_HASH) {
             self.inherited_project = self.config.labels.as_mut().and_then(|labels| labels.remove(PROJECT));
         }
@@ -52,7 +53,9 @@ impl Container {
         let namespace = weft_api::project_namespace(self.inherited_project.as_ref()?);
         Some(IgnoredOption {
             option: format!("--label {PROJECT}"),
-            reason: format!("it may come from the image, so the container is not in the namespace {namespace}"),
+            reason: format!(
+                "it may come from the image, so the container is not in the namespace {namespace}"
+            ),
             remedy: format!(
                 "to join it, start the container with Compose, or add `--label {CONFIG_HASH}=manual`; to stay \
                  outside, add `--label {PROJECT}=`"
@@ -72,7 +75,8 @@ mod tests {
             "NetworkSettings": {"Networks": {}}});
         let mut container: Container = from_value(container).unwrap();
         if container.image_to_compare().is_some() {
-            container.drop_inherited_project(Some(&from_value(json!({"Config": {"Labels": of_image}})).unwrap()));
+            container
+                .drop_inherited_project(Some(&from_value(json!({"Config": {"Labels": of_image}})).unwrap()));
         }
         container.namespace().is_some()
     }

@@ -49,7 +49,8 @@ impl Allocator {
         let subnet = Span::from(within.unwrap_or(self.config.range));
         let free = self.pool.dynamic(&self.pool.preferred, subnet);
         move |address| {
-            free.contains(address.into()) && subnet.interior().is_some_and(|usable| usable.contains(address.into()))
+            free.contains(address.into())
+                && subnet.interior().is_some_and(|usable| usable.contains(address.into()))
         }
     }
 

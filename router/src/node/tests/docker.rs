@@ -55,8 +55,7 @@ fn run(bench: &mut Bench, id: &str, name: &str, network: &str, health: Health) {
         .call(Request::Attach(Attach { netns: format!("{}{id}", weft_api::DOCKER_NETNS), ..attach(id) }));
     bench.quiet();
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
-    let registration =
-        Registration { network: Some(network.to_owned()), health, ..Registration::default() };
+    let registration = Registration { network: Some(network.to_owned()), health, ..Registration::default() };
     bench.call(Request::Register { id: id.into(), registration });
     bench.call(Request::SetNames { id: id.into(), names: vec![name.into()], labels: ContainerLabels::new() });
     bench.quiet();

@@ -137,9 +137,12 @@ impl Side {
     }
 
     fn resolve(&self, client: usize, name: &str) -> Result<Set> {
-        let addresses = ask_docker(&self.running[client].0, name)?.into_iter().filter(|found| *found != EXTERNAL);
+        let addresses =
+            ask_docker(&self.running[client].0, name)?.into_iter().filter(|found| *found != EXTERNAL);
         let position = |found| self.running.iter().position(|(_, address)| *address == found);
-        addresses.map(|found| position(found).with_context(|| format!("{name} is {found}, a stranger"))).collect()
+        addresses
+            .map(|found| position(found).with_context(|| format!("{name} is {found}, a stranger")))
+            .collect()
     }
 }
 
@@ -162,14 +165,18 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
     for (at, client) in all.iter().enumerate() {
         for name in &names {
             let has_name = |problem: &Problem| problem.message.split([' ', ',']).any(|word| word == *name);
-            let is_reported = problems[client.host].iter().any(has_name);
+            // An alias that takes a qualified name is reported on its own host.
+            let is_taken = |problem: &Problem| problem.message.contains(&format!("has the alias {name},"));
+            let is_reported =
+                problems[client.host].iter().any(has_name) || problems.iter().flatten().any(is_taken);
             let qualified = if name.contains('.') { ".shop.weft.internal" } else { ".shop" };
             for suffix in ["", ".prod", ".weft.internal", qualified] {
                 let query = format!("{name}{suffix}");
                 let on_bridge = bridge.resolve(at, query.trim_end_matches(".weft.internal"))?;
                 let expected = by_the_guide(all, client, &query, &on_bridge);
                 let found = weft.resolve(at, &query)?;
-                let local: Set = on_bridge.iter().copied().filter(|other| all[*other].host == client.host).collect();
+                let local: Set =
+                    on_bridge.iter().copied().filter(|other| all[*other].host == client.host).collect();
                 let is_right = if local.is_empty() || query.ends_with(".weft.internal") {
                     found == expected
                 } else {
@@ -178,7 +185,7 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
                 ensure!(
                     is_right,
                     "for container {at}, {query} is {found:?}; on a bridge {on_bridge:?}; by the guide {expected:?}; \
-                     doctor says {problems:#?}"
+                     doctor says {problems:?}"
                 );
             }
         }
@@ -199,7 +206,7 @@ fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
     let weft = Side::play(&all, &restarted, [&dockers[0], &dockers[1]], "--dns 169.254.32.53")?;
     ensure!(weft.moved.is_empty(), "{:?} have new addresses, and on a bridge {:?}", weft.moved, bridge.moved);
     deadline::until("the names agree", SOON, || compare(&all, &bridge, &weft, hosts).map(Some))
-        .with_context(|| format!("{all:#?}"))?;
+        .with_context(|| format!("{all:?}"))?;
     // With `--force`, a name that a daemon lacks is no error.
     dockers.iter().try_for_each(|docker| words(docker, &format!("rm --force {}", names.join(" "))).map(drop))
 }
@@ -217,7 +224,9 @@ fn names_lead_where_they_do_on_a_bridge_or_where_the_guide_or_doctor_says() -> R
             dockers.push(Docker::start_with_resolver(fabric, host, &resolver)?);
         }
         mesh(&mut hosts[..2], &[])?;
-        for (docker, driver) in dockers.iter().zip(["weft --ipam-driver weft", "weft --ipam-driver weft", "bridge"]) {
+        for (docker, driver) in
+            dockers.iter().zip(["weft --ipam-driver weft", "weft --ipam-driver weft", "bridge"])
+        {
             docker.wait()?;
             for network in NETWORKS {
                 words(docker, &format!("network create -d {driver} {network}"))?;

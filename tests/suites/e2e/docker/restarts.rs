@@ -71,7 +71,10 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
         words(&dockers[1], &format!("{RUN} --name vault --network-alias store {IMAGE} {SERVER}"))?;
         apply(fabric, &hosts[0], POLICY)?;
         for name in ["one", "two"] {
-            words(&dockers[0], &format!("{RUN} --name {name} -h {name} --network-alias store {IMAGE} {SERVER}"))?;
+            words(
+                &dockers[0],
+                &format!("{RUN} --name {name} -h {name} --network-alias store {IMAGE} {SERVER}"),
+            )?;
         }
         let (vault, _) = enter(&dockers[1], "vault")?;
         nginx_serves_after_its_upstreams_have_restarted(fabric, &dockers, &vault)?;
@@ -101,7 +104,11 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
     })
 }
 
-fn nginx_serves_after_its_upstreams_have_restarted(fabric: &Fabric, dockers: &[Docker], client: &Netns) -> Result<()> {
+fn nginx_serves_after_its_upstreams_have_restarted(
+    fabric: &Fabric,
+    dockers: &[Docker],
+    client: &Netns,
+) -> Result<()> {
     let one = wait_serves(&dockers[0], "one", client)?;
     wait_serves(&dockers[0], "two", client)?;
     let config = fabric.home().join("nginx.conf");
@@ -135,7 +142,9 @@ fn an_image_chooses_no_namespace(host: &Host, docker: &Docker, client: &Netns) -
     let option = remedy.split('`').nth(1).unwrap_or_default();
     words(docker, "rm --force job")?;
     words(docker, &format!("{RUN} --name job {option} built"))?;
-    deadline::until_true("job is in shop", SERVICES, || Ok(ask_docker(client, "job.shop.weft.internal")?.len() == 1))?;
+    deadline::until_true("job is in shop", SERVICES, || {
+        Ok(ask_docker(client, "job.shop.weft.internal")?.len() == 1)
+    })?;
     wait_ended(host, Code::DockerOptionIgnored)
 }
 
