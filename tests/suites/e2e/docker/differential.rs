@@ -207,8 +207,10 @@ fn play(seed: u64, hosts: &[Host], dockers: &[Docker]) -> Result<()> {
     ensure!(weft.moved.is_empty(), "{:?} have new addresses, and on a bridge {:?}", weft.moved, bridge.moved);
     deadline::until("the names agree", SOON, || compare(&all, &bridge, &weft, hosts).map(Some))
         .with_context(|| format!("{all:?}"))?;
-    // With `--force`, a name that a daemon lacks is no error.
-    dockers.iter().try_for_each(|docker| words(docker, &format!("rm --force {}", names.join(" "))).map(drop))
+    for container in &all {
+        words(&dockers[container.host], &format!("rm --force {}", container.name))?;
+    }
+    words(&dockers[2], &format!("rm --force {}", names[..CONTAINERS].join(" "))).map(drop)
 }
 
 #[test]
