@@ -38,7 +38,7 @@ pub use groups::is_always_flooded;
 
 use crate::{
     RejectReason,
-    chunk::{MAX_FRAME, VnetHeader},
+    chunk::{Chunk, Chunks, MAX_FRAME, VnetHeader},
     drop_reason::DropReason,
     flow::FlowHasher,
     handshake::Mac1Check,
@@ -194,21 +194,28 @@ impl Dataplane {
         if is_from_main_port && !self.addresses.is_at(data.peer, data.arrival.from) {
             self.follow_moved_peer(data);
         }
-        self.sessions.get_mut(&data.peer).ok_or(RejectReason::UnknownIndex)?.receive(data, &mut self.batch)
+        let session = self.sessions.get_mut(&data.peer).ok_or(RejectReason::UnknownIndex)?;
+        session.receive(data, &mut self.batch)?;
+        if session.paths.is_inter_site()
+            && matches!(Chunks::new(data.chunks).next(), Some(Ok(Chunk::Frame(..))))
+        {
+            let hop = data.arrival.back.relays().first().unwrap_or(&data.peer);
+            self.count_received(*hop, data.arrival.from, data.length);
+        }
+        Ok(())
     }
 
     /// Ends a batch: finishes the datagrams and appends all pending I/O to `outputs`. Returns `true` if the caller
     /// should poll for new events and a new timeout. A batch of frames alone rarely requires that.
     pub fn end_batch(&mut self, outputs: &mut Outputs) -> bool {
         while let Some(peer) = self.batch.packing.pop_front() {
-            let egress = self.egress_of(peer);
+            let hop = self.first_hop(peer);
+            let egress = self.egress_to(hop);
             if let Some(session) = self.sessions.get_mut(&peer) {
-                session.flush(egress, &mut self.batch);
+                session.flush(hop, egress, &mut self.batch);
             }
         }
-        for transmit in &self.batch.transmits {
-            self.links.count(transmit.egress, transmit.wire_bytes(), self.batch.now);
-        }
+        self.count_sent();
         let has_changes =
             !self.batch.changed.is_empty() || self.has_events() || self.links.deadline().is_some();
         self.report_changes();

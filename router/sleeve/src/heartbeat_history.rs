@@ -15,6 +15,8 @@ const LONGEST_RUN: usize = 4;
 const RECENT: usize = 32;
 /// The time window over which the minimum RTT is taken. Using the minimum filters out queueing delay.
 const MIN_RTT_WINDOW: Duration = Duration::from_secs(3);
+/// On an idle path, that window grows to this many heartbeats, of which the newest is still in flight.
+const MIN_RTT_HEARTBEATS: usize = 4;
 
 struct SentHeartbeat {
     sent: Instant,
@@ -70,7 +72,8 @@ impl HeartbeatHistory {
 
     /// Computes the statistics. A heartbeat without an ack after `timeout` counts as lost, unless the ack arrives late.
     pub(crate) fn summary(&self, timeout: Duration, now: Instant) -> Summary {
-        let latest = self.heartbeats.iter().take_while(|heartbeat| now < heartbeat.sent + MIN_RTT_WINDOW);
+        let in_window = self.heartbeats.partition_point(|heartbeat| now < heartbeat.sent + MIN_RTT_WINDOW);
+        let latest = self.heartbeats.iter().take(in_window.max(MIN_RTT_HEARTBEATS));
         let round_trip = latest.filter_map(|heartbeat| heartbeat.round_trip).min();
         let mut summary = Summary { round_trip, ..Summary::default() };
         let mut run = 0;

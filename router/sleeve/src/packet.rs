@@ -46,7 +46,7 @@ const RUN_BYTES: usize = 65_000;
 /// The maximum number of datagrams in a [`Run`] (the kernel's `UDP_MAX_SEGMENTS`).
 const RUN_DATAGRAMS: usize = 64;
 /// The bytes of an Ethernet header and its frame check sequence.
-const ETHERNET_OVERHEAD: usize = 18;
+pub(crate) const ETHERNET_OVERHEAD: usize = 18;
 
 /// The link on which a datagram leaves. Each has its own sockets, so that a backlog on one does not hold up the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,6 +151,8 @@ pub struct Transmit {
     pub source: Option<Source>,
     /// The link to the next hop.
     pub egress: Egress,
+    /// The next hop, if it is in another site and the datagrams have frames.
+    pub(crate) gateway: Option<PeerName>,
     route: Route,
     bytes: Vec<u8>,
     /// The lengths of the finished datagrams.
@@ -186,6 +188,7 @@ impl Transmit {
         Self {
             source: None,
             egress: Egress::Site,
+            gateway: None,
             route,
             bytes: buffer,
             lengths: Vec::new(),

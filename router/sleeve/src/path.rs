@@ -76,6 +76,15 @@ pub enum PathState {
     Down,
 }
 
+/// The datagrams with frames that have crossed a link between two gateways, in bytes on the wire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Traffic {
+    /// The bytes to the other gateway.
+    pub sent: u64,
+    /// The bytes from the other gateway.
+    pub received: u64,
+}
+
 impl Default for Path {
     fn default() -> Self {
         Self::DIRECT

@@ -11,7 +11,7 @@ use super::{
     inter_site::InterSitePath,
     keys::Keys,
     packet::Transmit,
-    path::Path,
+    path::{Path, Traffic},
     route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
@@ -56,6 +56,8 @@ pub(crate) struct MeasuredPaths {
     last_heartbeat: Option<LastHeartbeat>,
     /// Whether to report the next heartbeat ack on the path in use.
     ping_pending: bool,
+    /// All frames on the direct path to a gateway of another site, including relayed ones.
+    pub link_traffic: Traffic,
 }
 
 impl MeasuredPaths {
@@ -73,6 +75,7 @@ impl MeasuredPaths {
             lanes: Lanes::new(config.lanes, now),
             last_heartbeat: None,
             ping_pending: false,
+            link_traffic: Traffic::default(),
         }
     }
 
@@ -93,23 +96,23 @@ impl MeasuredPaths {
         let Some(path) = self.in_use() else { return };
         let largest =
             transmit.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(transmit.to()));
-        let needs_heartbeat = path.live.frame_sent(batch.now);
+        let needs_heartbeat = path.live.record_frame(batch.now);
         let needs_mtu_check = path.mtu.sent(largest, batch.now);
         if needs_heartbeat || needs_mtu_check {
             batch.mark_changed(self.peer);
         }
     }
 
-    /// Records that a datagram was relayed to this peer. If the peer is a remote gateway, marks the direct path as
-    /// busy, so that heartbeats are sent more often. This speeds up recovery from a NAT rebinding: the gateway rejects
-    /// relayed datagrams until it learns this router's new address from a heartbeat.
-    pub(crate) fn record_relayed(&mut self, batch: &mut Batch) {
-        if self.other_site
-            && let Some(path) = self.direct()
-        {
-            path.live.frame_sent(batch.now);
+    /// Records frames on the link to this gateway of another site, whichever hosts they are from and for.
+    ///
+    /// Both directions make the link busy. After a NAT rebinding, nothing arrives until the other gateway learns this
+    /// router's new address from a heartbeat.
+    pub(crate) fn record_link_traffic(&mut self, more: Traffic, batch: &mut Batch) {
+        self.link_traffic.sent += more.sent;
+        self.link_traffic.received += more.received;
+        if self.direct().is_some_and(|link| link.live.record_frame(batch.now)) {
+            batch.mark_changed(self.peer);
         }
-        batch.mark_changed(self.peer);
     }
 
     /// Whether the peer is in another site.

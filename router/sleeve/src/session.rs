@@ -122,9 +122,10 @@ impl Session {
     }
 
     /// Finishes the datagrams packed in this batch, and queues them for encryption and sending.
-    pub(crate) fn flush(&mut self, egress: Egress, batch: &mut Batch) {
+    pub(crate) fn flush(&mut self, hop: PeerName, egress: Egress, batch: &mut Batch) {
         let Some(mut transmit) = self.transmit.take() else { return };
         transmit.egress = egress;
+        transmit.gateway = (egress == Egress::Uplink).then_some(hop);
         let lane = self.paths.choose_lane(batch.thread, batch.now);
         let Some(transmit) = transmit.take_counters(&mut self.keys, lane) else { return };
         self.counters.sent_datagrams += transmit.lengths().len() as u64;
@@ -199,11 +200,6 @@ impl Session {
     fn needs_keys(&self, now: Instant) -> bool {
         let Some(installed) = self.keys.installed() else { return self.paths.iter().next().is_some() };
         self.keys.need_rekey(now) || (self.paths.are_down() && now >= installed + REKEY_WHEN_DOWN_AFTER)
-    }
-
-    /// Returns the bytes of all datagrams received.
-    pub(crate) fn received_bytes(&self) -> u64 {
-        self.counters.received_bytes
     }
 
     /// Returns a snapshot of the session's statistics.

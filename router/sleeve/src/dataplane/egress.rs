@@ -6,10 +6,11 @@ use crate::{
     congestion::{Detector, Sample},
     drop_reason::DropReason,
     inter_site::{InterSitePath, prepare},
-    packet::Egress,
+    packet::{ETHERNET_OVERHEAD, Egress},
+    path::Traffic,
     queue::{Dequeued, Origin, Packet, Shaper},
-    relay::{CONTROL_FLOW, RelayHeader},
-    route::Route,
+    relay::{CONTROL_FLOW, FLOW_AT, RelayHeader},
+    route::{Route, udp_overhead},
     session::Frame,
 };
 use std::{net::SocketAddr, time::Instant};
@@ -27,9 +28,8 @@ pub(super) struct Links {
     /// The last reported backlog of each [`Egress`], in bytes.
     backlogs: [usize; 2],
     dequeued: Dequeued,
-    /// The bytes sent to other sites, and those relayed from there into this site.
+    /// The bytes sent to other sites.
     sent: u64,
-    relayed_in: u64,
     congestion: Detector,
 }
 
@@ -40,7 +40,6 @@ impl Links {
             backlogs: [0; 2],
             dequeued: Dequeued::default(),
             sent: 0,
-            relayed_in: 0,
             congestion: Detector::default(),
         }
     }
@@ -48,17 +47,34 @@ impl Links {
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.shapers.iter().filter_map(Shaper::deadline).min()
     }
-
-    /// Accounts for datagrams that are about to be sent.
-    pub(super) fn count(&mut self, egress: Egress, bytes: usize, now: Instant) {
-        self.shapers[egress as usize].count(bytes, now);
-        if egress == Egress::Uplink {
-            self.sent += bytes as u64;
-        }
-    }
 }
 
 impl Dataplane {
+    /// Accounts for the datagrams of this batch, which are about to be sent.
+    pub(super) fn count_sent(&mut self) {
+        let transmits = std::mem::take(&mut self.batch.transmits);
+        for transmit in &transmits {
+            let bytes = transmit.wire_bytes();
+            self.links.shapers[transmit.egress as usize].count(bytes, self.batch.now);
+            let Some(gateway) = transmit.gateway else { continue };
+            self.links.sent += bytes as u64;
+            self.count_link_traffic(gateway, Traffic { sent: bytes as u64, received: 0 });
+        }
+        self.batch.transmits = transmits;
+    }
+
+    /// Accounts for a UDP payload of `length` bytes with frames, whose last hop was `hop`.
+    pub(super) fn count_received(&mut self, hop: PeerName, from: SocketAddr, length: usize) {
+        let bytes = length + usize::from(udp_overhead(from)) + ETHERNET_OVERHEAD;
+        self.count_link_traffic(hop, Traffic { sent: 0, received: bytes as u64 });
+    }
+
+    fn count_link_traffic(&mut self, hop: PeerName, more: Traffic) {
+        if let Some(session) = self.sessions.get_mut(&hop).filter(|session| session.paths.is_inter_site()) {
+            session.paths.record_link_traffic(more, &mut self.batch);
+        }
+    }
+
     /// Takes the bytes that the sockets of each link have yet to send. Call it before [`Dataplane::handle_timeout`];
     /// `backlog` is evaluated only where it is needed.
     pub fn handle_backlog(&mut self, backlog: impl Fn(Egress) -> usize, now: Instant) {
@@ -74,22 +90,22 @@ impl Dataplane {
     }
 
     /// Returns the link to a next hop.
-    fn egress_to(&self, hop: PeerName) -> Egress {
+    pub(super) fn egress_to(&self, hop: PeerName) -> Egress {
         let is_inter_site = self.sessions.get(&hop).is_some_and(|session| session.paths.is_inter_site());
         if is_inter_site { Egress::Uplink } else { Egress::Site }
     }
 
-    /// Returns the link that frames to a peer take.
-    pub(super) fn egress_of(&self, peer: PeerName) -> Egress {
+    /// Returns the next hop of frames to a peer.
+    pub(super) fn first_hop(&self, peer: PeerName) -> PeerName {
         let path = self.sessions.get(&peer).and_then(|session| session.paths.used());
-        self.egress_to(path.and_then(|path| path.relays().first().copied()).unwrap_or(peer))
+        path.and_then(|path| path.relays().first().copied()).unwrap_or(peer)
     }
 
     /// Sends a frame from the bridge to a peer, or queues it.
     #[inline]
     pub(super) fn send_frame(&mut self, peer: PeerName, frame: Frame<'_>) -> Result<(), DropReason> {
         if self.links.shapers.iter().any(Shaper::is_active) {
-            let egress = self.egress_of(peer);
+            let egress = self.egress_to(self.first_hop(peer));
             if self.links.shapers[egress as usize].is_active() {
                 return self.queue_frame(peer, frame, egress);
             }
@@ -128,8 +144,9 @@ impl Dataplane {
     ) -> Result<(), RejectReason> {
         let (next, to) = self.addresses.next_hop(header, from)?;
         let egress = self.egress_to(next);
-        if egress == Egress::Site && self.egress_to(header.sender) == Egress::Uplink {
-            self.links.relayed_in += datagram.len() as u64;
+        if let Some((previous, _)) = header.neighbours(self.config.me).filter(|_| header.flow != CONTROL_FLOW)
+        {
+            self.count_received(previous, from, datagram.len());
         }
         let shaper = &mut self.links.shapers[egress as usize];
         if header.flow != CONTROL_FLOW && shaper.is_active() {
@@ -144,12 +161,12 @@ impl Dataplane {
     }
 
     fn send_relayed(&mut self, (next, to): (PeerName, SocketAddr), egress: Egress, datagram: &[u8]) {
-        if let Some(session) = self.sessions.get_mut(&next) {
-            session.paths.record_relayed(&mut self.batch);
-        }
         self.batch.send_datagram(Route { to, relays: Vec::new() }, datagram);
         if let Some(transmit) = self.batch.transmits.last_mut() {
             transmit.egress = egress;
+            if egress == Egress::Uplink && datagram.get(FLOW_AT) != Some(&CONTROL_FLOW) {
+                transmit.gateway = Some(next);
+            }
         }
         self.counters.relayed.add(datagram.len());
     }
@@ -208,9 +225,8 @@ impl Dataplane {
             return;
         }
         let elsewhere = self.sessions.iter().filter(|(_, session)| session.paths.is_inter_site());
-        let received: u64 = elsewhere.clone().map(|(_, session)| session.received_bytes()).sum();
+        let received: u64 = elsewhere.clone().map(|(_, session)| session.paths.link_traffic.received).sum();
         let round_trips = elsewhere.filter_map(|(peer, session)| Some((*peer, session.paths.link_rtt()?)));
-        let received = received + self.links.relayed_in;
         let sample = Sample { at: now, sent: self.links.sent, received, round_trips: round_trips.collect() };
         self.batch.events.extend(self.links.congestion.add(sample).map(Event::Congested));
     }

@@ -19,7 +19,8 @@
 //! 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per minute when idle, and back off when down.
 //!
 //! All hosts of two sites depend on the link between their gateways, so that link has more frequent heartbeats,
-//! especially while it is losing packets.
+//! especially while it is losing packets. It may be metered, though: once frames stop, the interval doubles with each
+//! heartbeat. A failure is then still detected within about the gap between two frames.
 //!
 //! Only acks prove liveness. Other datagrams from the peer say nothing about the outbound direction.
 
@@ -53,10 +54,12 @@ const LONGEST_DOWN_INTERVAL: Duration = Duration::from_secs(10);
 const RETRIES: u8 = 3;
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(150);
 const LONGEST_TIMEOUT: Duration = Duration::from_millis(300);
+/// The least ack timeout of an idle inter-site link. A mobile modem wakes slowly, and a false alarm costs MTU probes.
+const LINK_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new path may go without an ack before it is reported as down.
 const TRYING_FOR: Duration = Duration::from_millis(700);
 /// The heartbeat intervals of an inter-site link that is idle, busy or lossy.
-const LINK_IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const LINK_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const LINK_BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const LINK_LOSING_INTERVAL: Duration = Duration::from_millis(20);
 /// The loss percentage at or above which a link counts as lossy, even if its latest heartbeats were acknowledged.
@@ -65,7 +68,7 @@ const LOSING: u8 = 7;
 const SMALL_SAMPLE: usize = 32;
 /// The minimum interval between reports of a changed RTT or loss.
 const QUALITY_REPORTS: Duration = Duration::from_secs(10);
-/// The interval at which the state of an inter-site link is reported to the control plane, even if it is unchanged.
+/// The minimum interval between reports of an inter-site link. Its state is reported even if it is unchanged.
 const LINK_REPORTS: Duration = Duration::from_millis(500);
 
 /// One path from this router to the peer, with its liveness and path MTU state.
@@ -211,6 +214,8 @@ pub(crate) struct Liveness {
     retries: u8,
     last_ack: Option<Instant>,
     last_frame: Option<Instant>,
+    /// When the path last came up, or carried a frame that was not a stray one.
+    active_at: Instant,
     rtt: Option<Duration>,
     /// The most recent RTT sample.
     latest_rtt: Duration,
@@ -233,6 +238,7 @@ impl Liveness {
             retries: 0,
             last_ack: None,
             last_frame: None,
+            active_at: now,
             rtt: None,
             latest_rtt: Duration::ZERO,
             misses: 0,
@@ -279,7 +285,9 @@ impl Liveness {
 
     /// Returns the deadline for the ack of the oldest unacknowledged heartbeat, while the path is up.
     fn ack_due(&self) -> Option<Instant> {
-        self.unacked.filter(|_| self.stage == Stage::Up).map(|sent| sent + self.ack_timeout())
+        let sent = self.unacked.filter(|_| self.stage == Stage::Up)?;
+        let least = if self.is_site_link && !self.is_busy(sent) { LINK_IDLE_TIMEOUT } else { Duration::ZERO };
+        Some(sent + self.ack_timeout().max(least))
     }
 
     /// When [`Liveness::timeout`] is due.
@@ -295,15 +303,18 @@ impl Liveness {
         self.next = now;
     }
 
-    /// Records an outgoing frame. Returns `true` if it is the first frame after an idle period, which triggers an
-    /// immediate heartbeat.
-    pub(crate) fn frame_sent(&mut self, now: Instant) -> bool {
-        let is_first = !self.is_busy(now);
-        if is_first {
-            self.next = self.next.min(now);
+    /// Records a frame, and returns whether the next heartbeat is now due earlier. The first frame after an idle period
+    /// triggers one immediately.
+    pub(crate) fn record_frame(&mut self, now: Instant) -> bool {
+        let planned = self.next;
+        if !self.is_busy(now) {
+            self.next = planned.min(now);
+        } else if self.is_site_link && self.stage == Stage::Up && self.last_frame != Some(now) {
+            self.active_at = now;
+            self.next = planned.min(now + LINK_BUSY_INTERVAL);
         }
         self.last_frame = Some(now);
-        is_first
+        self.next < planned
     }
 
     /// Handles a heartbeat ack. Returns the RTT sample, or `None` for a repeated or unknown ack.
@@ -316,6 +327,7 @@ impl Liveness {
         if matches!(self.stage, Stage::Trying | Stage::Down) {
             self.history.begin_at(sequence); // Losses during an outage do not reflect the path's current quality.
             self.summary = Summary::default();
+            self.active_at = now;
         }
         self.rtt = Some(self.rtt.map_or(sample, |rtt| (rtt * 7 + sample) / 8));
         self.latest_rtt = sample;
@@ -377,16 +389,18 @@ impl Liveness {
     }
 
     fn link_interval(&self, now: Instant) -> Duration {
-        if self.summary.lost_recently || self.loss() >= LOSING {
+        let Summary { lost, resolved, lost_recently, .. } = self.summary;
+        let silence = now.saturating_duration_since(self.active_at);
+        // On an idle link, a single loss is not worth a closer look.
+        let is_losing = lost > 1 && lost * 100 >= resolved * usize::from(LOSING);
+        if is_losing || (lost_recently && silence < LINK_IDLE_INTERVAL) {
             LINK_LOSING_INTERVAL
-        } else if self.is_busy(now) {
-            LINK_BUSY_INTERVAL
         } else {
-            LINK_IDLE_INTERVAL
+            silence.clamp(LINK_BUSY_INTERVAL, LINK_IDLE_INTERVAL)
         }
     }
 
-    /// Whether a frame was sent on this path within the last `BUSY_FOR`.
+    /// Whether this path has carried a frame within the last `BUSY_FOR`.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
         self.last_frame.is_some_and(|sent| now < sent + BUSY_FOR)
     }

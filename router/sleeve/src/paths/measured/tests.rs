@@ -36,7 +36,7 @@ impl Path {
         let mut frame = self.now;
         while self.now < end {
             if busy && self.now >= frame {
-                self.live.frame_sent(self.now);
+                self.live.record_frame(self.now);
                 frame += MILLI * 20;
             }
             let before = self.live.stage();
@@ -152,7 +152,7 @@ fn time_to_show_ten_per_cent(loss: f64, seed: u64) -> Option<Duration> {
     let (mut live, mut now) = (path.live, path.now);
     while live.loss() < 10 && now < path.now + SECOND * 300 {
         now = live.deadline();
-        live.frame_sent(now);
+        live.record_frame(now);
         if let Some(sequence) = live.timeout(now).filter(|_| !random.random_bool(loss)) {
             live.handle_ack(sequence, now + RTT);
         }
@@ -197,4 +197,33 @@ fn a_delayed_ack_does_not_inflate_the_reported_rtt() {
         live.handle_ack(sequence, now);
     }
     assert_eq!(live.shown_rtt(), RTT);
+}
+
+fn idle_link() -> Path {
+    let mut link = Path::new();
+    link.live.is_site_link = true;
+    link.run(SECOND * 60, false, true);
+    link.sent = 0;
+    link
+}
+
+#[test]
+fn stray_frames_and_a_rare_loss_keep_an_idle_link_quiet() {
+    let mut link = idle_link();
+    for _ in 0..10 {
+        link.live.record_frame(link.now);
+        link.run(MILLI, false, false);
+        link.run(SECOND * 60, false, true);
+    }
+    assert!((120..=150).contains(&link.sent), "{} heartbeats in ten minutes", link.sent);
+}
+
+#[test]
+fn a_link_that_was_idle_fails_as_fast_as_a_busy_one() {
+    for busy_for in (0..1000).step_by(20) {
+        let mut link = idle_link();
+        link.run(MILLI * busy_for, true, true);
+        link.run(MILLI * 555, true, false);
+        assert_eq!(link.live.stage(), Stage::Down, "after {busy_for} ms of frames");
+    }
 }
