@@ -92,6 +92,8 @@ pub struct Config {
     pub dns_pending_limit: u16,
     /// The rate of the link to other sites, to which a gateway paces its traffic.
     pub uplink_rate: Option<Rate>,
+    /// The rate at which a gateway can receive from other sites.
+    pub downlink_rate: Option<Rate>,
     /// Whether the DNS server for container names is enabled.
     pub dns: bool,
     /// Whether to dial peers learned through gossip.
@@ -171,6 +173,7 @@ impl Config {
             ("dns_limit", self.limits.dns.to_string()),
             ("mac_limit", self.limits.macs.to_string()),
             ("dns_pending_limit", self.dns_pending_limit.to_string()),
+            ("downlink_rate", self.downlink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
             ("uplink_rate", self.uplink_rate.map_or_else(|| "none".to_owned(), |rate| rate.to_string())),
             ("dns", self.dns.to_string()),
             ("discovery", self.discovery.to_string()),

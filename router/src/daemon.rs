@@ -609,10 +609,11 @@ impl Parts {
             dataplane::spawn(config, sockets, events_in)
         });
         let data = data.transpose().context("cannot start sleeve")?;
-        if let Some(data) = &data
-            && let Some(rate) = config.uplink_rate
-        {
-            data.send(Command::UplinkRate(rate))?;
+        if let Some(data) = &data {
+            if let Some(rate) = config.uplink_rate {
+                data.send(Command::UplinkRate(rate))?;
+            }
+            data.send(Command::DownlinkRate { peer: me, rate: config.downlink_rate })?;
         }
         if let Err(error) = protection::record(config) {
             tracing::error!(%error, "cannot record whether the next launch needs a secret");

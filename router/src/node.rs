@@ -100,6 +100,7 @@ impl Node {
             ipam: config.ipam,
             saved_ipam: state.ipam.take(),
             remove_after: config.remove_after,
+            link_rates: config.link_rates,
             launch: std::mem::take(&mut state.launch),
             seed: config.seed,
         };

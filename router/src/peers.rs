@@ -60,6 +60,7 @@ pub(crate) struct PeersConfig {
     pub(crate) saved_ipam: Option<Snapshot>,
     /// How long this router may be unreachable before its peers may remove it (`--remove-after`).
     pub(crate) remove_after: Option<Duration>,
+    pub(crate) link_rates: entries::LinkRates,
     /// What the previous run knew about targets and gateways.
     pub(crate) launch: Launch,
     /// The random seed for the allocator.
@@ -95,6 +96,8 @@ impl Peers {
         mesh.vacate_targets(config.launch.vacant_targets.iter().filter_map(|target| target.parse().ok()));
         mesh.recall_gateways(&config.launch.gateways, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
+        let has_rates = config.link_rates != entries::LinkRates::default();
+        mesh.set(&(), has_rates.then_some(&config.link_rates), now);
         mesh.set(&(), Some(&Software { version: env!("CARGO_PKG_VERSION").to_owned() }), now);
         let mut allocator = config
             .ipam

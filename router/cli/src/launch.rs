@@ -147,6 +147,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         },
         dns_pending_limit: launch.dns_pending_limit,
         uplink_rate: launch.uplink_rate,
+        downlink_rate: launch.downlink_rate,
         routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
         range: launch.range.0,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,
@@ -179,9 +180,12 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
             format!("{peer}: QUIC links require --gateway; add it, or specify the peer without quic://");
         return Err(CliError::Usage(text));
     }
-    if config.uplink_rate.is_some() && !config.gateway {
-        let text = "--uplink-rate requires --gateway: only gateways send to other sites; set it on those, and remove it here";
-        return Err(CliError::Usage(text.to_owned()));
+    for (flag, rate) in [("--uplink-rate", config.uplink_rate), ("--downlink-rate", config.downlink_rate)] {
+        if rate.is_some() && !config.gateway {
+            return Err(CliError::Usage(format!(
+                "{flag} requires --gateway: only gateways have links to other sites; set it on those, and remove it here"
+            )));
+        }
     }
     if config.gateway && !config.sleeve {
         let text = "--gateway conflicts with --no-sleeve: traffic between sites uses sleeve";
@@ -352,11 +356,13 @@ mod tests {
     }
 
     #[test]
-    fn an_uplink_rate_needs_a_gateway() {
-        let error = parse(&["--nickname", "h", "--uplink-rate", "20mbit"], None).unwrap_err();
-        assert_eq!(error.exit_code(), ExitCode::Usage);
-        assert!(error.to_string().starts_with("--uplink-rate requires --gateway"), "{error}");
-        assert!(parse(&["--nickname", "h", "--uplink-rate", "20mbit", "--gateway"], None).is_ok());
+    fn a_link_rate_needs_a_gateway() {
+        for flag in ["--uplink-rate", "--downlink-rate"] {
+            let error = parse(&["--nickname", "h", flag, "20mbit"], None).unwrap_err();
+            assert_eq!(error.exit_code(), ExitCode::Usage);
+            assert!(error.to_string().starts_with(&format!("{flag} requires --gateway")), "{error}");
+            assert!(parse(&["--nickname", "h", flag, "20mbit", "--gateway"], None).is_ok());
+        }
     }
 
     #[test]

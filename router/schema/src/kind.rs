@@ -33,4 +33,5 @@ pub enum Kind {
     RouteApproval = 40,
     HostPorts = 41,
     MulticastGroups = 46,
+    LinkRates = 48,
 }

@@ -89,6 +89,16 @@ pub struct LinkQuality {
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
+pub struct LinkRates {
+    /// In bit/s.
+    #[prost(uint64, optional, tag = "1")]
+    pub uplink: Option<u64>,
+    /// In bit/s.
+    #[prost(uint64, optional, tag = "2")]
+    pub downlink: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
 pub struct VxlanSource {
     #[prost(bytes, tag = "1")]
     pub address: Vec<u8>,

@@ -13,13 +13,14 @@
 //!  MTU probe 3, its ack 4:      kind 1 · path 1 · round 4 · size 2
 //!  lane probe 6, its ack 7:     kind 1 · lane 1
 //!  extension 8 to 15:           kind 1 · length 2 · that many bytes
+//!  downlink share, byte 0x81:   an extension of 2 bytes: thousandths
 //!  padding 0:                   to the end of the datagram
 //! ```
 //!
 //! The high nibble of the first byte is the kind. Heartbeats and MTU probes carry the sender's number for their path,
 //! and acks repeat it. An ack therefore identifies the working path even if it returns over a different one.
 //!
-//! Extensions are for later versions, and are skipped: one may follow a heartbeat, for example, to add a field to it.
+//! Unknown extensions are skipped: one may follow a heartbeat, for example, to add a field to it.
 //! Anything that a receiver must understand, such as a new flag of a frame, has to be agreed in the handshake.
 
 use super::RejectReason;
@@ -35,6 +36,8 @@ const FRAGMENT: u8 = 1;
 const VNET: u8 = 2;
 /// The lowest kind of an extension chunk.
 const EXTENSION: u8 = 8;
+/// The first byte of [`Control::Share`].
+const SHARE: u8 = EXTENSION << 4 | 1;
 
 /// One chunk of a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,8 @@ pub enum Control {
     LaneProbe(u8),
     /// Acknowledges a lane probe.
     LaneAck(u8),
+    /// Limits a gateway to this many thousandths of the sender's downlink, because others use it too.
+    Share(u16),
 }
 
 /// The payload of a heartbeat and of its ack.
@@ -171,6 +176,10 @@ impl Control {
             Self::MtuAck(probe) => probe.write(4, out),
             Self::LaneProbe(lane) => out.extend([6 << 4, lane]),
             Self::LaneAck(lane) => out.extend([7 << 4, lane]),
+            Self::Share(thousandths) => {
+                out.extend([SHARE, 0, 2]);
+                out.extend(thousandths.to_be_bytes());
+            }
         }
     }
 }
@@ -222,10 +231,13 @@ impl<'a> Chunks<'a> {
         })
     }
 
+    /// Reads an extension; `None` if it is unknown.
     #[cold]
-    fn skip_extension(&mut self) -> Result<(), RejectReason> {
+    fn extension(&mut self, first: u8) -> Result<Option<Control>, RejectReason> {
         let length = self.integer::<2>()? as usize;
-        self.0.split_off(..length).map(drop).ok_or(RejectReason::Malformed)
+        let body = self.0.split_off(..length).ok_or(RejectReason::Malformed)?;
+        let share = body.first_chunk().filter(|_| first == SHARE);
+        Ok(share.map(|bytes| Control::Share(u16::from_be_bytes(*bytes))))
     }
 
     fn heartbeat(&mut self) -> Result<Heartbeat, RejectReason> {
@@ -266,8 +278,9 @@ impl<'a> Iterator for Chunks<'a> {
             let chunk = match first >> 4 {
                 0 => return None,
                 5 => self.frame(first & 0x0f),
-                EXTENSION.. => match self.skip_extension() {
-                    Ok(()) => continue,
+                EXTENSION.. => match self.extension(first) {
+                    Ok(None) => continue,
+                    Ok(Some(control)) => Ok(Chunk::Control(control)),
                     Err(reason) => Err(reason),
                 },
                 kind => self.control(kind).map(Chunk::Control),
@@ -300,6 +313,7 @@ mod tests {
                 Chunk::Control(Control::MtuAck(probe)),
                 Chunk::Control(Control::LaneProbe(path)),
                 Chunk::Control(Control::LaneAck(path)),
+                Chunk::Control(Control::Share(size)),
                 Chunk::Frame(head, &bytes),
             ];
             let mut wire = Vec::new();
@@ -330,6 +344,9 @@ mod tests {
         Chunk::Control(Control::Heartbeat(Heartbeat { path: 1, sequence: 2 })).write(&mut wire);
         Chunk::Control(Control::MtuAck(MtuProbe { path: 3, round: 4, size: 1500 })).write(&mut wire);
         assert_eq!(wire, [0x10, 1, 0, 0, 0, 2, 0x40, 3, 0, 0, 0, 4, 5, 220]);
+        wire.clear();
+        Control::Share(500).write(&mut wire);
+        assert_eq!(wire, [0x81, 0, 2, 1, 244]);
     }
 
     #[test]

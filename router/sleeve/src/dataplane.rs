@@ -25,6 +25,7 @@
 
 mod command;
 mod counters;
+mod downlink;
 mod egress;
 mod event;
 mod groups;
@@ -133,6 +134,7 @@ impl Dataplane {
     pub fn with_flow_seed(mut self, seed: u64) -> Self {
         self.batch.flows = FlowHasher::new(seed);
         self.links.shapers.iter_mut().for_each(|shaper| shaper.set_seed(seed));
+        self.links.downlinks.seed = seed;
         self
     }
 
@@ -318,6 +320,7 @@ impl Dataplane {
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
             Command::Secrets { noise_key, psk } => self.mac1_check = Mac1Check::new(&noise_key, &psk),
             Command::UplinkRate(rate) => self.links.shapers[Egress::Uplink as usize].set_rate(rate),
+            Command::DownlinkRate { peer, rate } => self.set_downlink_rate(peer, rate, now),
             Command::Counters => self.batch.events.push_back(Event::Counters(Box::new(self.counters()))),
         }
     }
@@ -406,6 +409,7 @@ impl Dataplane {
         }
         self.release(now);
         self.watch_uplink(now);
+        self.divide_downlink(now);
     }
 
     /// Handles `EMSGSIZE`: a UDP payload of `length` bytes for `to` exceeded the interface MTU.

@@ -58,6 +58,8 @@ pub(crate) struct MeasuredPaths {
     ping_pending: bool,
     /// All frames on the direct path to a gateway of another site, including relayed ones.
     pub link_traffic: Traffic,
+    /// The last [`Control::Share`] from the peer, and when it arrived.
+    pub share: Option<(u16, Instant)>,
 }
 
 impl MeasuredPaths {
@@ -76,6 +78,7 @@ impl MeasuredPaths {
             last_heartbeat: None,
             ping_pending: false,
             link_traffic: Traffic::default(),
+            share: None,
         }
     }
 
@@ -194,7 +197,7 @@ impl MeasuredPaths {
     }
 
     /// Returns the direct path, if it is being measured.
-    fn direct(&mut self) -> Option<&mut MeasuredPath> {
+    pub(crate) fn direct(&mut self) -> Option<&mut MeasuredPath> {
         self.all.iter_mut().find(|known| known.path.is_direct())
     }
 
@@ -252,6 +255,7 @@ impl MeasuredPaths {
             Control::MtuAck(probe) => self.handle_mtu_ack(probe, batch.now),
             Control::LaneProbe(lane) => self.ack_lane_probe(lane, keys, batch),
             Control::LaneAck(lane) => self.lanes.handle_ack(lane),
+            Control::Share(thousandths) => self.share = Some((thousandths, batch.now)),
         }
     }
 

@@ -15,6 +15,21 @@ pub struct Rate(u64);
 pub struct InvalidRate;
 
 impl Rate {
+    /// Returns the rate of this many bit/s; `None` if it is out of range.
+    pub fn from_bits_per_second(bits: u64) -> Option<Self> {
+        RANGE.contains(&bits).then_some(Self(bits))
+    }
+
+    /// Returns the rate in bit/s.
+    pub fn bits_per_second(self) -> u64 {
+        self.0
+    }
+
+    /// Returns this many thousandths of the rate, but no less than the lowest rate and no more than the whole.
+    pub(crate) fn part(self, thousandths: u16) -> Self {
+        Self((self.0 * u64::from(thousandths) / 1000).clamp(*RANGE.start(), self.0))
+    }
+
     /// Returns the rate of `bytes` in `time`, rounded down to two digits; `None` if it is out of range.
     pub(crate) fn of(bytes: u64, time: Duration) -> Option<Self> {
         let bits = u64::try_from((u128::from(bytes) * 8_000_000).checked_div(time.as_micros())?).ok()?;
@@ -34,7 +49,7 @@ impl FromStr for Rate {
         let text = text.to_ascii_lowercase();
         let bits =
             |(unit, size): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(size);
-        UNITS.into_iter().find_map(bits).filter(|bits| RANGE.contains(bits)).map(Self).ok_or(InvalidRate)
+        UNITS.into_iter().find_map(bits).and_then(Self::from_bits_per_second).ok_or(InvalidRate)
     }
 }
 

@@ -18,6 +18,7 @@ use crate::config::{Capture, Cipher, Config, ConfigError, KernelConfig};
 use crate::io::clock;
 use crate::node::NodeConfig;
 use crate::peers::datapath::{DatapathConfig, Plaintext};
+use crate::peers::entries::LinkRates;
 use crate::peers::network::without_secret;
 use crate::store::State;
 use crate::store::io::{self as store, Loaded, Store};
@@ -181,6 +182,7 @@ pub(super) fn node_config(
         mesh,
         ipam,
         remove_after: config.remove_after,
+        link_rates: LinkRates { uplink: config.uplink_rate, downlink: config.downlink_rate },
         ipv6: config.ipv6,
         datapaths,
         kernel,

@@ -14,8 +14,8 @@ use crate::containers::entries::{Container, Registered, Reservation};
 use crate::containers::mtu::ContainerMtu;
 use crate::peers::datapath::Offer;
 use crate::peers::entries::{
-    Endpoint, HostProblems, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter, Software,
-    VxlanSource,
+    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
+    Software, VxlanSource,
 };
 use crate::peers::network::Network;
 use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
@@ -37,6 +37,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::MulticastGroups => entry.reencode::<MulticastGroups>(),
         Kind::Container => entry.reencode::<Container>(),
         Kind::LinkQuality => entry.reencode::<LinkQuality>(),
+        Kind::LinkRates => entry.reencode::<LinkRates>(),
         Kind::RelayedPeer => entry.reencode::<RelayedPeer>(),
         Kind::AllocatorSummary => entry.reencode::<AllocatorSummary>(),
         Kind::Segment => entry.reencode::<Segment>(),

@@ -8,6 +8,7 @@ use weft_ipam::AllocatorConfig;
 
 use crate::config::{Ipv6Addresses, KernelConfig, Settings};
 use crate::peers::datapath;
+use crate::peers::entries::LinkRates;
 use crate::policy::PolicyStart;
 
 /// The configuration of the control plane.
@@ -19,6 +20,8 @@ pub struct NodeConfig {
     pub ipam: Option<AllocatorConfig>,
     /// How long this router may be unreachable before its peers may remove it (`--remove-after`).
     pub remove_after: Option<Duration>,
+    /// The rates of a gateway's link to other sites.
+    pub link_rates: LinkRates,
     /// How the containers' IPv6 addresses are derived; `None` if they have none.
     pub ipv6: Option<Ipv6Addresses>,
     /// The datapaths that this router offers.

@@ -111,6 +111,7 @@ impl Bench {
             mesh: adjust(mesh),
             ipam: Some(AllocatorConfig { range, voters: Some(electors.unwrap_or(1)) }),
             remove_after: None,
+            link_rates: crate::peers::entries::LinkRates::default(),
             ipv6,
             datapaths: datapath::DatapathConfig {
                 sleeve: Some(6783),

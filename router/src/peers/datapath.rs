@@ -132,6 +132,10 @@ impl Datapaths {
                 address: peer.profile.sleeve,
             }));
         }
+        if before.downlink != peer.profile.downlink {
+            let rate = peer.profile.downlink;
+            self.outputs.push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate }));
+        }
         if before.other_site != peer.profile.other_site {
             self.outputs.extend(peer.measure());
         }
@@ -146,6 +150,10 @@ impl Datapaths {
             self.devices.remove(&MacAddr::vxlan_of(name.as_u64()));
             if peer.paths.is_some() {
                 self.outputs.push_back(DatapathOutput::SleeveEnded { peer: name });
+            }
+            if peer.profile.downlink.is_some() {
+                self.outputs
+                    .push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate: None }));
             }
             if peer.profile.sleeve.is_some() {
                 self.outputs.push_back(DatapathOutput::Data(Command::Address { peer: name, address: None }));

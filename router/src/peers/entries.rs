@@ -8,6 +8,7 @@ use weft_api::{Code, PeerProblem, Severity};
 use weft_fastpath::MacAddr;
 use weft_gossip::{Incarnation, PeerName, Record, RecordEntry};
 use weft_schema::Kind;
+use weft_sleeve::rate::Rate;
 
 use super::datapath::Offer;
 
@@ -56,6 +57,20 @@ pub struct LinkQuality {
 impl RecordEntry for LinkQuality {
     const KIND: u16 = Kind::LinkQuality as u16;
     type Id = PeerName;
+}
+
+/// The configured rates of a gateway's link to other sites.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LinkRates {
+    /// What the gateway can send (`uplink-rate`).
+    pub uplink: Option<Rate>,
+    /// What the gateway can receive (`downlink-rate`).
+    pub downlink: Option<Rate>,
+}
+
+impl RecordEntry for LinkRates {
+    const KIND: u16 = Kind::LinkRates as u16;
+    type Id = ();
 }
 
 /// A record entry stating that the publishing router reaches a peer (the entry's key) only through relays.

@@ -4,12 +4,13 @@ use weft_fastpath::MacAddr;
 use weft_gossip::Incarnation;
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_schema::record as wire;
+use weft_sleeve::rate::Rate;
 use weft_sleeve::suite::Suites;
 
 use super::datapath::{Fastpath, Offer, Plaintext};
 use super::entries::{
-    Endpoint, HostProblems, LinkQuality, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter, Software,
-    VxlanSource,
+    Endpoint, HostProblems, LinkQuality, LinkRates, MulticastGroups, RelayedPeer, RemovalVote, RemoveAfter,
+    Software, VxlanSource,
 };
 
 weft_gossip::empty_schema!(RelayedPeer);
@@ -135,6 +136,25 @@ impl Schema for LinkQuality {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self { round_trip: Schema::from_wire(wire.round_trip)?, loss: Schema::from_wire(wire.loss)? })
+    }
+}
+
+impl Schema for LinkRates {
+    type Wire = wire::LinkRates;
+
+    fn to_wire(&self) -> Self::Wire {
+        Self::Wire {
+            uplink: self.uplink.map(Rate::bits_per_second),
+            downlink: self.downlink.map(Rate::bits_per_second),
+        }
+    }
+
+    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
+        let rate = |bits| Rate::from_bits_per_second(bits).ok_or(Unreadable);
+        Ok(Self {
+            uplink: wire.uplink.map(rate).transpose()?,
+            downlink: wire.downlink.map(rate).transpose()?,
+        })
     }
 }
 

@@ -132,7 +132,7 @@ fn remedy(reason: DropReason, host: &Host) -> Option<(Code, String)> {
         DropReason::DnsLimit => limit(raise("dns-limit")),
         DropReason::DnsPendingLimit => limit(format!("check the host's resolvers, or {}", raise("dns-pending-limit"))),
         DropReason::SiteLimit => limit(format!(
-            "the link to other sites is full: slow the sender down; or, if the link is faster, {}",
+            "the link to other sites is full: slow the sender down; or, if the link is faster, {}, or raise downlink-rate on the receiving gateway",
             raise("uplink-rate")
         )),
         DropReason::QueueFull => limit(format!(

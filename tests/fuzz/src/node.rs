@@ -19,6 +19,7 @@ use weft_router::config::KernelConfig;
 use weft_router::containers::entries::Container;
 use weft_router::node::{Node, NodeConfig, Output};
 use weft_router::peers::datapath::{self, DatapathConfig, Plaintext};
+use weft_router::peers::entries::LinkRates;
 use weft_router::peers::entries::{Endpoint, RemovalVote};
 use weft_router::reconcile::{KernelReport, KernelStatus};
 use weft_router::store::State;
@@ -78,6 +79,7 @@ fn config() -> NodeConfig {
         mesh: mesh_config(1, Vec::new()),
         ipam: Some(AllocatorConfig { range, voters: Some(1) }),
         remove_after: None,
+        link_rates: LinkRates::default(),
         ipv6: None,
         datapaths: datapaths(),
         kernel: KernelConfig {

@@ -12,6 +12,7 @@ use weft_router::config::Ports;
 use weft_router::containers::KernelFindings;
 use weft_router::node::{Node, NodeConfig};
 use weft_router::peers::datapath::{DatapathConfig, Plaintext};
+use weft_router::peers::entries::LinkRates;
 use weft_router::reconcile::{DesiredKernel, Remotes};
 use weft_router::store::State;
 use weft_sleeve::dataplane::{Dataplane, Setup};
@@ -194,6 +195,7 @@ fn node_config(
         mesh,
         ipam: Some(AllocatorConfig { range: launch.range, voters: launch.voters }),
         remove_after: launch.remove_after,
+        link_rates: LinkRates::default(),
         ipv6: launch.container_ipv6(),
         datapaths: DatapathConfig {
             sleeve: launch.sleeve.then_some(ports.mesh),

@@ -139,6 +139,9 @@ pub(crate) struct Launch {
     /// On a gateway: rate of its link to other sites, such as 20mbit
     #[arg(long, value_name = "RATE", env = "WEFT_UPLINK_RATE")]
     pub uplink_rate: Option<Rate>,
+    /// On a gateway: rate of its link from other sites, which pace to it
+    #[arg(long, value_name = "RATE", env = "WEFT_DOWNLINK_RATE")]
+    pub downlink_rate: Option<Rate>,
     /// Listen address for /metrics, /healthz and /readyz, or 'none'
     #[arg(long, value_name = "ADDR", env = "WEFT_METRICS", default_value = "127.0.0.1:6782")]
     pub metrics: MetricsAddress,

@@ -94,6 +94,14 @@ pub enum Command {
     },
     /// Sets the rate of the link to other sites, to which frames and relayed datagrams are paced.
     UplinkRate(Rate),
+    /// Sets the rate at which a gateway can receive from other sites. What is sent to it is paced to that rate. If the
+    /// gateway is this router, it divides the rate among its senders.
+    DownlinkRate {
+        /// The gateway.
+        peer: PeerName,
+        /// The rate; `None` if it is unknown.
+        rate: Option<Rate>,
+    },
     /// Requests [`super::Event::Counters`].
     Counters,
 }

@@ -1,14 +1,18 @@
 //! The last step before encryption: a packet is sent at once, or waits in the shaper of its link (`queue/shaper.rs`).
+//! A packet for a gateway with a slow downlink first waits in the shaper of that downlink (`downlink.rs`).
 
+use super::downlink::{Divider, Downlinks};
 use super::{Dataplane, Event};
 use crate::{
     RejectReason,
+    chunk::Control,
     congestion::{Detector, Sample},
     drop_reason::DropReason,
     inter_site::{InterSitePath, prepare},
     packet::{ETHERNET_OVERHEAD, Egress},
     path::Traffic,
     queue::{Dequeued, Origin, Packet, Shaper},
+    rate::Rate,
     relay::{CONTROL_FLOW, FLOW_AT, RelayHeader},
     route::{Route, udp_overhead},
     session::Frame,
@@ -27,6 +31,9 @@ pub(super) struct Links {
     pub shapers: [Shaper; 2],
     /// The last reported backlog of each [`Egress`], in bytes.
     backlogs: [usize; 2],
+    pub downlinks: Downlinks,
+    /// Present if the rate of this gateway's downlink is known.
+    divider: Option<Divider>,
     dequeued: Dequeued,
     /// The bytes sent to other sites.
     sent: u64,
@@ -38,6 +45,8 @@ impl Links {
         Self {
             shapers: [SITE_BACKLOG, UPLINK_BACKLOG].map(|threshold| Shaper::new(threshold, now)),
             backlogs: [0; 2],
+            downlinks: Downlinks::default(),
+            divider: None,
             dequeued: Dequeued::default(),
             sent: 0,
             congestion: Detector::default(),
@@ -45,7 +54,19 @@ impl Links {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.shapers.iter().filter_map(Shaper::deadline).min()
+        self.shapers.iter().filter_map(Shaper::deadline).chain(self.downlinks.deadline()).min()
+    }
+
+    /// Returns the shapers on the way to a next hop.
+    fn towards(&self, hop: PeerName, egress: Egress) -> impl Iterator<Item = &Shaper> {
+        self.downlinks.shaper(hop).into_iter().chain([&self.shapers[egress as usize]])
+    }
+
+    /// Queues a packet in the first of them.
+    fn push(&mut self, hop: PeerName, egress: Egress, packet: Packet, now: Instant) {
+        if let Some(packet) = self.downlinks.push(hop, packet, now, &mut self.dequeued) {
+            self.shapers[egress as usize].push(packet, now, &mut self.dequeued);
+        }
     }
 }
 
@@ -58,6 +79,7 @@ impl Dataplane {
             self.links.shapers[transmit.egress as usize].count(bytes, self.batch.now);
             let Some(gateway) = transmit.gateway else { continue };
             self.links.sent += bytes as u64;
+            self.links.downlinks.count(gateway, bytes, self.batch.now);
             self.count_link_traffic(gateway, Traffic { sent: bytes as u64, received: 0 });
         }
         self.batch.transmits = transmits;
@@ -86,7 +108,9 @@ impl Dataplane {
     }
 
     fn is_release_due(&self, egress: Egress, now: Instant) -> bool {
-        self.links.shapers[egress as usize].deadline().is_some_and(|due| due <= now)
+        // What a downlink releases passes the uplink's shaper in the same step.
+        let fed = self.links.downlinks.deadline().filter(|_| egress == Egress::Uplink);
+        self.links.shapers[egress as usize].deadline().into_iter().chain(fed).any(|due| due <= now)
     }
 
     /// Returns the link to a next hop.
@@ -104,10 +128,11 @@ impl Dataplane {
     /// Sends a frame from the bridge to a peer, or queues it.
     #[inline]
     pub(super) fn send_frame(&mut self, peer: PeerName, frame: Frame<'_>) -> Result<(), DropReason> {
-        if self.links.shapers.iter().any(Shaper::is_active) {
-            let egress = self.egress_to(self.first_hop(peer));
-            if self.links.shapers[egress as usize].is_active() {
-                return self.queue_frame(peer, frame, egress);
+        if self.links.shapers.iter().any(Shaper::is_active) || !self.links.downlinks.is_empty() {
+            let hop = self.first_hop(peer);
+            let egress = self.egress_to(hop);
+            if self.links.towards(hop, egress).any(Shaper::is_active) {
+                return self.queue_frame(peer, frame, hop, egress);
             }
         }
         let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
@@ -118,17 +143,22 @@ impl Dataplane {
         }
     }
 
-    fn queue_frame(&mut self, peer: PeerName, frame: Frame<'_>, egress: Egress) -> Result<(), DropReason> {
+    fn queue_frame(
+        &mut self,
+        peer: PeerName,
+        frame: Frame<'_>,
+        hop: PeerName,
+        egress: Egress,
+    ) -> Result<(), DropReason> {
         let session = self.sessions.get_mut(&peer).ok_or(DropReason::NoPath)?;
-        let shaper = &mut self.links.shapers[egress as usize];
         let unlimited = InterSitePath { room: usize::MAX, is_high_latency: false };
         let mut path = session.paths.inter_site_path().unwrap_or(unlimited);
         // A slow link delays a whole GSO frame as much as distance does.
-        path.is_high_latency |= shaper.is_slow();
+        path.is_high_latency |= self.links.towards(hop, egress).any(Shaper::is_slow);
         let queued = prepare(frame, path, &mut self.batch.scratch, &mut |frame| {
             let bytes = self.batch.frame_pool.copy(frame.bytes);
             let packet = Packet { origin: Origin::Switched(peer, frame.vnet), bytes };
-            shaper.push(packet, self.batch.now, &mut self.links.dequeued);
+            self.links.push(hop, egress, packet, self.batch.now);
             Ok(())
         });
         self.count_shaper_drops(egress);
@@ -148,11 +178,10 @@ impl Dataplane {
         {
             self.count_received(previous, from, datagram.len());
         }
-        let shaper = &mut self.links.shapers[egress as usize];
-        if header.flow != CONTROL_FLOW && shaper.is_active() {
+        if header.flow != CONTROL_FLOW && self.links.towards(next, egress).any(Shaper::is_active) {
             let packet =
                 Packet { origin: Origin::Transit(from), bytes: self.batch.frame_pool.copy(datagram) };
-            shaper.push(packet, self.batch.now, &mut self.links.dequeued);
+            self.links.push(next, egress, packet, self.batch.now);
             self.count_shaper_drops(egress);
         } else {
             self.send_relayed((next, to), egress, datagram);
@@ -177,12 +206,30 @@ impl Dataplane {
             if !self.is_release_due(egress, now) {
                 continue;
             }
+            if egress == Egress::Uplink {
+                self.release_downlinks(now);
+            }
             let Links { shapers, backlogs, dequeued, .. } = &mut self.links;
-            shapers[egress as usize].release(backlogs[egress as usize], now, dequeued);
+            let shaper = &mut shapers[egress as usize];
+            if shaper.deadline().is_some_and(|due| due <= now) {
+                shaper.release(backlogs[egress as usize], now, dequeued);
+            }
             let mut packets = std::mem::take(&mut dequeued.packets);
             packets.drain(..).for_each(|packet| self.send_released(packet, egress));
             self.links.dequeued.packets = packets;
             self.count_shaper_drops(egress);
+        }
+    }
+
+    /// Dequeues what the downlinks can take now. If the uplink has a queue, the packets join that.
+    fn release_downlinks(&mut self, now: Instant) {
+        let Links { shapers, downlinks, dequeued, .. } = &mut self.links;
+        downlinks.release(|gateway| self.sessions.get(&gateway)?.paths.share, now, dequeued);
+        let uplink = &mut shapers[Egress::Uplink as usize];
+        if uplink.is_active() {
+            let mut packets = std::mem::take(&mut dequeued.packets);
+            packets.drain(..).for_each(|packet| uplink.push(packet, now, dequeued));
+            dequeued.packets = packets;
         }
     }
 
@@ -216,6 +263,28 @@ impl Dataplane {
                 self.batch.now,
             );
             self.batch.frame_pool.recycle(packet.bytes);
+        }
+    }
+
+    pub(super) fn set_downlink_rate(&mut self, gateway: PeerName, rate: Option<Rate>, now: Instant) {
+        if gateway == self.config.me {
+            self.links.divider = rate.map(|rate| Divider::new(rate, now));
+        } else {
+            self.links.downlinks.set_rate(gateway, rate, now);
+        }
+    }
+
+    /// Sends other gateways their shares of the downlink. The heartbeats of busy links make this run often enough.
+    pub(super) fn divide_downlink(&mut self, now: Instant) {
+        let Some(divider) = self.links.divider.as_mut().filter(|divider| divider.is_due(now)) else { return };
+        let received =
+            self.sessions.iter().map(|(peer, session)| (*peer, session.paths.link_traffic.received));
+        for (gateway, share) in divider.divide(received.filter(|(_, bytes)| *bytes > 0).collect(), now) {
+            if let Some(session) = self.sessions.get_mut(&gateway)
+                && let Some(route) = session.paths.direct().and_then(|link| link.route.as_ref())
+            {
+                self.batch.send_control(&mut session.keys, route, 0, Control::Share(share), 0);
+            }
         }
     }
 

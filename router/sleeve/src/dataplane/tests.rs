@@ -1,5 +1,6 @@
 //! Several data halves wired together in virtual time.
 
+mod downlink;
 mod lanes;
 mod property;
 mod relays;

@@ -57,6 +57,11 @@ impl Shaper {
         self.pace = Some(rate.bytes_per_second() / 100 * SHARE);
     }
 
+    /// Whether no packet waits.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sources.memory() == 0
+    }
+
     /// Whether packets must pass through the queues. Otherwise they are sent at once.
     pub(crate) fn is_active(&self) -> bool {
         self.pace.is_some() || self.nic.window().is_some() || self.sources.memory() > 0

@@ -10,12 +10,13 @@ use std::net::{IpAddr, SocketAddr};
 use weft_fastpath::{MacAddr, Nic};
 use weft_gossip::schema::Read;
 use weft_gossip::{Connected, Mesh, PeerName, Record, TransportKind};
+use weft_sleeve::rate::Rate;
 use weft_sleeve::route::Source;
 use weft_sleeve::suite::{Suite, Suites};
 
 use super::offer::{Fastpath, Offer, Plaintext};
 use super::reason::Reason;
-use crate::peers::entries::VxlanSource;
+use crate::peers::entries::{LinkRates, VxlanSource};
 
 /// A peer's address and offer, taken from its record and its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub struct Profile {
     pub sleeve: Option<SocketAddr>,
     /// Whether the peer is in another site.
     pub other_site: bool,
+    /// The rate to which this gateway paces what it sends to a gateway of another site.
+    pub downlink: Option<Rate>,
     /// Whether the peer belongs to another cluster. If so, no frames are exchanged with it.
     pub other_cluster: bool,
     /// Whether the peer's signed record lists `address`. If not, an on-path attacker may have substituted the address,
@@ -98,10 +101,12 @@ impl Profiles {
         let sleeve = address.zip(port).map(SocketAddr::from);
         let confirmed = address.is_some_and(|address| advertised.contains(&address));
         let our_source = self.route_sources.get(&record.name).copied();
+        let rates = record.entries.get::<LinkRates>(&()).readable().filter(|_| other_site && self.gateway);
         Some(Profile {
             address,
             sleeve,
             other_site,
+            downlink: rates.and_then(|rates| rates.downlink),
             other_cluster,
             confirmed,
             source: record.entries.get(&mesh.name()).readable().map(|VxlanSource(source)| source),

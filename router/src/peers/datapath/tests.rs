@@ -65,6 +65,7 @@ impl Scene {
             other_site: false,
             other_cluster: false,
             confirmed: true,
+            downlink: None,
             source: None,
             our_source: None,
             our_address: Some(address(1)),

@@ -80,6 +80,7 @@ impl Sites {
                 sleeve: None,
                 other_site: site(one) != site(two),
                 confirmed: true,
+                downlink: None,
                 source: None,
                 our_source: None,
                 our_address: None,
