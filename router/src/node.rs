@@ -163,7 +163,8 @@ impl Node {
                 self.observed.handshakes_rejected += u64::from(!accepted);
             }
             Event::KeysWanted { peer } => forwarding.keys_wanted(peer, mesh, now),
-            Event::Path { peer, path, state } => forwarding.handle_path(peer, path, state, mesh, now),
+            Event::Path { peer, path, state } => forwarding.datapaths.handle_path(peer, path, state, now),
+            Event::Link { peer, sample } => forwarding.handle_link(peer, sample, mesh, now),
             Event::Congested(congestion) => forwarding.congestion = Some((congestion, now)),
             Event::Pong { peer, round_trip } => {
                 let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);

@@ -86,6 +86,8 @@ pub struct LinkQuality {
     pub round_trip: u32,
     #[prost(uint32, tag = "2")]
     pub loss: u32,
+    #[prost(bool, tag = "3")]
+    pub is_full: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

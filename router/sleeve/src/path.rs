@@ -85,6 +85,17 @@ pub struct Traffic {
     pub received: u64,
 }
 
+/// A measurement of a working link between two gateways.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LinkSample {
+    /// The minimum RTT of the last seconds.
+    pub rtt: Duration,
+    /// The percentage of recent heartbeats that were lost.
+    pub loss: u8,
+    /// The traffic since the session began.
+    pub traffic: Traffic,
+}
+
 impl Default for Path {
     fn default() -> Self {
         Self::DIRECT

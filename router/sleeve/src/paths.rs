@@ -11,7 +11,7 @@ use super::{
     inter_site::InterSitePath,
     keys::Keys,
     packet::Transmit,
-    path::{Path, Traffic},
+    path::{LinkSample, Path, PathState, Traffic},
     route::{PeerAddresses, Route, udp_overhead},
 };
 use crate::dataplane::Event;
@@ -336,6 +336,12 @@ impl MeasuredPaths {
         for known in &mut self.all {
             let Some(state) = known.report(now) else { continue };
             events.push_back(Event::Path { peer: self.peer, path: known.path, state });
+            if known.live.is_site_link
+                && let PathState::Up { rtt, loss, .. } = state
+            {
+                let sample = LinkSample { rtt, loss, traffic: self.link_traffic };
+                events.push_back(Event::Link { peer: self.peer, sample });
+            }
         }
     }
 }

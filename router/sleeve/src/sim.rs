@@ -288,9 +288,11 @@ impl Net {
                 handshakes.want(peer, *other.noise_key(), paths, self.now);
                 handshakes.handle_timeout(self.now);
             }
-            event @ (Event::Path { .. } | Event::Pong { .. } | Event::Congested(_) | Event::Counters(_)) => {
-                events.push((self.now, event))
-            }
+            event @ (Event::Path { .. }
+            | Event::Pong { .. }
+            | Event::Link { .. }
+            | Event::Congested(_)
+            | Event::Counters(_)) => events.push((self.now, event)),
         }
     }
 

@@ -17,6 +17,7 @@
 
 mod costs;
 mod links;
+mod load;
 mod offer;
 mod paths;
 mod peer;

@@ -52,6 +52,8 @@ pub struct LinkQuality {
     pub round_trip: u16,
     /// Round-trip loss in per cent; 0 if it is too low to measure quickly.
     pub loss: u16,
+    /// Whether the link is full of Weft's own traffic. The other values are then from before.
+    pub is_full: bool,
 }
 
 impl RecordEntry for LinkQuality {

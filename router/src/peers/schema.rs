@@ -131,11 +131,15 @@ impl Schema for LinkQuality {
     type Wire = wire::LinkQuality;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { round_trip: self.round_trip.to_wire(), loss: self.loss.to_wire() }
+        Self::Wire { round_trip: self.round_trip.to_wire(), loss: self.loss.to_wire(), is_full: self.is_full }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { round_trip: Schema::from_wire(wire.round_trip)?, loss: Schema::from_wire(wire.loss)? })
+        Ok(Self {
+            round_trip: Schema::from_wire(wire.round_trip)?,
+            loss: Schema::from_wire(wire.loss)?,
+            is_full: wire.is_full,
+        })
     }
 }
 

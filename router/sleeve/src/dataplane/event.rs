@@ -4,7 +4,7 @@ use super::Counters;
 use crate::{
     congestion::Congestion,
     packet::Destination,
-    path::{Path, PathState},
+    path::{LinkSample, Path, PathState},
 };
 use std::time::Duration;
 use weft_gossip::PeerName;
@@ -34,6 +34,13 @@ pub enum Event {
         path: Path,
         /// The new state of the path.
         state: PathState,
+    },
+    /// The link to a gateway of another site was measured: twice a second while it is busy.
+    Link {
+        /// The gateway.
+        peer: PeerName,
+        /// The measurement.
+        sample: LinkSample,
     },
     /// The peer acknowledged the heartbeat sent for [`super::Command::Ping`].
     Pong {

@@ -27,6 +27,7 @@ const REGISTRATION: &str = include_str!("../../../../tests/golden/0.1/entries/re
 const HOST_PORTS: &str = include_str!("../../../../tests/golden/0.1/entries/host-ports.txt");
 const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
 const ROUTES: &str = include_str!("../../../../tests/golden/0.1/entries/routes.txt");
+const LINKS: &str = include_str!("../../../../tests/golden/0.1/entries/links.txt");
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 /// Every golden file with entries.
 const FILES: [&str; 7] = [
@@ -35,6 +36,7 @@ const FILES: [&str; 7] = [
     REGISTRATION,
     MTU,
     ROUTES,
+    LINKS,
     MULTICAST,
     include_str!("../../../../tests/golden/0.1/entries/mesh.txt"),
 ];
@@ -75,7 +77,7 @@ fn peers(golden: &mut Golden) {
     let addresses = [parse("10.32.0.2"), parse("fd00::2")].into();
     golden.entry("endpoint", &MAC, &Endpoint { addresses, moves: 3, attached: true, is_pinned: false });
     golden.entry("endpoint-pinned", &MAC, &Endpoint { is_pinned: true, ..Endpoint::default() });
-    golden.entry("link-quality", &PEER, &LinkQuality { round_trip: 300, loss: 5 });
+    golden.entry("link-quality", &PEER, &LinkQuality { round_trip: 300, loss: 5, is_full: false });
     golden.entry("relayed-peer", &PEER, &RelayedPeer);
     golden.entry("vxlan-source", &PEER, &VxlanSource(parse("192.0.2.9")));
     golden.entry("remove-after", &(), &RemoveAfter(Duration::from_secs(600)));
@@ -281,6 +283,18 @@ fn no_kind_reads_a_value_above_its_size_limit() {
             entry.kind
         );
     }
+}
+
+#[test]
+fn link_capacities_keep_their_meaning() {
+    let mut golden = Golden::parse(LINKS);
+    golden.entry(
+        "link-rates",
+        &(),
+        &LinkRates { uplink: Some(parse("2mbit")), downlink: Some(parse("10gbit")) },
+    );
+    golden.entry("link-quality-full", &PEER, &LinkQuality { round_trip: 300, loss: 0, is_full: true });
+    golden.finish();
 }
 
 #[test]

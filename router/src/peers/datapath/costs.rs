@@ -3,6 +3,8 @@
 //! A link costs its RTT plus a penalty for loss, and a hop within a site is free. Paths that cost nearly the same as the
 //! cheapest are ties. Among those, the one with the fewest relays wins, and then a hash of the pair, which spreads the
 //! load over equal gateways. The choice has no memory: its hysteresis is that of the published costs (`links.rs`).
+//!
+//! Capacity comes before cost: the search leaves out the hops that are much slower than the widest path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -17,8 +19,26 @@ const COST_OF_LOSS: u32 = 40;
 /// A path ties with the cheapest if it costs at most a quarter more, plus this many milliseconds.
 const TIE_MARGIN: u32 = 20;
 
-/// The cost of the hop to or from each of some gateways, in milliseconds.
-pub(super) type Hops = BTreeMap<PeerName, u32>;
+/// A path is the last resort if another has more than this many times its rate.
+const MUCH_FASTER: u64 = 4;
+/// The rate of a hop that no configured rate limits.
+pub(super) const UNLIMITED: u64 = u64::MAX;
+/// A path of such hops is never slow itself, and displaces others as if it had this many bit/s.
+const ASSUMED_RATE: u64 = 100_000_000;
+
+/// One direction between two routers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Hop {
+    /// In milliseconds.
+    pub(super) cost: u32,
+    /// In bit/s.
+    pub(super) rate: u64,
+}
+
+/// The hop to or from each of some gateways.
+pub(super) type Hops = BTreeMap<PeerName, Hop>;
+/// The cost from each of some gateways to the receiver, in milliseconds.
+type Costs = BTreeMap<PeerName, u32>;
 
 /// Returns the cost of a link, in milliseconds.
 pub(super) fn cost(quality: LinkQuality) -> u32 {
@@ -29,6 +49,8 @@ pub(super) fn cost(quality: LinkQuality) -> u32 {
 pub(super) struct Graph<'a> {
     /// The two routers, in ascending order, so that both directions break ties alike.
     pub(super) pair: [PeerName; 2],
+    /// The link between the two, if they are gateways that have measured it.
+    pub(super) direct: Option<Hop>,
     /// The hops from the sender.
     pub(super) first: Hops,
     /// The hops between gateways.
@@ -41,24 +63,31 @@ pub(super) struct Graph<'a> {
 #[derive(Debug, Clone)]
 pub(super) struct Relayed {
     pub(super) relays: Vec<PeerName>,
-    /// The highest cost that ties with the cheapest path of the search.
-    pub(super) tie: u32,
+    /// Whether the path is clearly better than the direct link.
+    pub(super) is_shortcut: bool,
 }
 
 impl Graph<'_> {
     /// Returns the best path without a relay from `avoid` (Bellman-Ford, limited to [`MAX_RELAYS`]).
     pub(super) fn shortest(&self, avoid: &BTreeSet<PeerName>) -> Option<Relayed> {
-        let may_relay = |(relay, _): &(PeerName, u32)| !avoid.contains(relay) && !self.pair.contains(relay);
+        let may_relay = |relay: &PeerName| !avoid.contains(relay) && !self.pair.contains(relay);
+        let widest = self.widest(may_relay)?;
+        let beside_direct = self.direct.map_or(0, |direct| slowest_beside(direct.rate));
+        let is_last_resort = widest < beside_direct;
+        let slowest = slowest_beside(widest).max(if is_last_resort { 0 } else { beside_direct });
+        let lowest = |hops: &Hops, rest: &Costs| {
+            at_least(slowest, hops).filter_map(|(to, cost)| Some(cost + rest.get(&to)?)).min()
+        };
         // `rest[n]` is the lowest cost from each gateway to the receiver through exactly `n` more relays.
-        let mut rest: Vec<Hops> = Vec::new();
+        let mut rest: Vec<Costs> = Vec::new();
         for _ in 0..MAX_RELAYS {
-            let costs: Hops = match rest.last() {
-                None => self.last.clone(),
+            let costs: Costs = match rest.last() {
+                None => at_least(slowest, &self.last).collect(),
                 Some(known) => {
                     self.between.iter().filter_map(|(at, hops)| Some((*at, lowest(hops, known)?))).collect()
                 }
             };
-            rest.push(costs.into_iter().filter(may_relay).collect());
+            rest.push(costs.into_iter().filter(|(relay, _)| may_relay(relay)).collect());
         }
         let cheapest = rest.iter().filter_map(|known| lowest(&self.first, known)).min()?;
         let tie = cheapest + cheapest / 4 + TIE_MARGIN;
@@ -69,14 +98,33 @@ impl Graph<'_> {
         let mut hops = &self.first;
         let mut budget = tie;
         for known in rest[..=fewest].iter().rev() {
-            let ties =
-                hops.iter().filter(|(to, cost)| known.get(to).is_some_and(|rest| *cost + rest <= budget));
-            let (relay, cost) = ties.min_by_key(|(relay, _)| self.rank(**relay))?;
-            relays.push(*relay);
+            let ties = at_least(slowest, hops)
+                .filter(|(to, cost)| known.get(to).is_some_and(|rest| *cost + rest <= budget));
+            let (relay, cost) = ties.min_by_key(|(relay, _)| self.rank(*relay))?;
+            relays.push(relay);
             budget -= cost;
-            hops = self.between.get(relay)?;
+            hops = self.between.get(&relay)?;
         }
-        Some(Relayed { relays, tie })
+        let is_better = self.direct.is_some_and(|direct| direct.rate < slowest || tie < direct.cost);
+        Some(Relayed { relays, is_shortcut: is_better && !is_last_resort })
+    }
+
+    /// Returns the highest rate of any path through relays, in bit/s. A path has the rate of its slowest hop.
+    fn widest(&self, may_relay: impl Fn(&PeerName) -> bool) -> Option<u64> {
+        let through = |hops: &Hops, rest: &BTreeMap<PeerName, u64>| {
+            let usable = hops.iter().filter(|(to, _)| may_relay(to));
+            usable.filter_map(|(to, hop)| Some(hop.rate.min(*rest.get(to)?))).max()
+        };
+        let mut rest = self.last.iter().map(|(from, hop)| (*from, hop.rate)).collect();
+        let mut widest = through(&self.first, &rest);
+        for _ in 1..MAX_RELAYS {
+            if widest == Some(UNLIMITED) {
+                break;
+            }
+            rest = self.between.iter().filter_map(|(at, hops)| Some((*at, through(hops, &rest)?))).collect();
+            widest = widest.max(through(&self.first, &rest));
+        }
+        widest
     }
 
     /// Ranks a relay for this pair (rendezvous hashing).
@@ -86,9 +134,14 @@ impl Graph<'_> {
     }
 }
 
-/// Returns the lowest sum of a hop and the `rest` of the path from there.
-fn lowest(hops: &Hops, rest: &Hops) -> Option<u32> {
-    hops.iter().filter_map(|(to, cost)| Some(cost + rest.get(to)?)).min()
+/// Returns the lowest rate of a path that still competes with one of this rate.
+fn slowest_beside(rate: u64) -> u64 {
+    (if rate == UNLIMITED { ASSUMED_RATE } else { rate }) / MUCH_FASTER
+}
+
+/// Returns the costs of the hops that have at least this rate.
+fn at_least(rate: u64, hops: &Hops) -> impl Iterator<Item = (PeerName, u32)> {
+    hops.iter().filter(move |(_, hop)| hop.rate >= rate).map(|(to, hop)| (*to, hop.cost))
 }
 
 #[cfg(test)]
@@ -97,16 +150,43 @@ mod tests {
 
     /// Returns the relays from router 0 to router `to`, given the links as (one, two, cost).
     fn relays(to: u64, links: &[(u64, u64, u32)]) -> Option<Vec<u64>> {
+        let links = Vec::from_iter(links.iter().map(|&(one, two, cost)| (one, two, cost, UNLIMITED)));
+        relays_by_rate(to, &links)
+    }
+
+    /// The same for links with a rate in Mbit/s. No relays means the direct link.
+    fn relays_by_rate(to: u64, links: &[(u64, u64, u32, u64)]) -> Option<Vec<u64>> {
         let mut between: BTreeMap<PeerName, Hops> = BTreeMap::new();
-        for (one, two, cost) in
-            links.iter().flat_map(|&(one, two, cost)| [(one, two, cost), (two, one, cost)])
-        {
-            between.entry(PeerName::from_u64(one)).or_default().insert(PeerName::from_u64(two), cost);
+        for &(one, two, cost, megabits) in links {
+            let [one, two] = [one, two].map(PeerName::from_u64);
+            let hop = Hop { cost, rate: megabits.saturating_mul(1_000_000) };
+            between.entry(one).or_default().insert(two, hop);
+            between.entry(two).or_default().insert(one, hop);
         }
         let pair = [0, to].map(PeerName::from_u64);
         let [first, last] = pair.map(|end| between[&end].clone());
-        let found = Graph { pair, first, between: &between, last }.shortest(&BTreeSet::new())?;
-        Some(found.relays.into_iter().map(PeerName::as_u64).collect())
+        let direct = first.get(&pair[1]).copied();
+        let found = Graph { pair, direct, first, between: &between, last }.shortest(&BTreeSet::new())?;
+        let is_taken = direct.is_none() || found.is_shortcut;
+        Some(found.relays.into_iter().filter(|_| is_taken).map(PeerName::as_u64).collect())
+    }
+
+    #[test]
+    fn a_much_slower_relay_is_the_last_resort() {
+        let near = [(0, 1, 5, 10), (1, 9, 5, 1000)];
+        let beside = |more: &[_]| relays_by_rate(9, &[&near[..], more].concat()).unwrap();
+        assert_eq!(beside(&[]), [1]);
+        assert_eq!(beside(&[(0, 2, 300, 40), (2, 9, 300, 1000)]), [1]);
+        assert_eq!(beside(&[(0, 2, 300, 41), (2, 3, 0, UNLIMITED), (3, 9, 300, 1000)]), [2, 3]);
+        assert_eq!(beside(&[(0, 9, 900, 40)]), [1]);
+        assert!(beside(&[(0, 9, 900, UNLIMITED)]).is_empty());
+        assert_eq!(beside(&[(0, 9, 1, 2)]), [1], "the direct link is the slow one");
+    }
+
+    #[test]
+    fn a_fast_gateway_loses_nothing_by_stating_its_rate() {
+        let links = [(0, 1, 5, 100), (1, 9, 5, 100), (0, 2, 90, UNLIMITED), (2, 9, 90, UNLIMITED)];
+        assert_eq!(relays_by_rate(9, &links).unwrap(), [1]);
     }
 
     #[test]

@@ -6,16 +6,19 @@
 //!
 //! Only gateways measure, because two sites have far fewer gateway links than host pairs. A degradation is published at
 //! once and an improvement only after a delay. This hysteresis keeps paths from flapping.
+//! What the link's own load has caused is no degradation (`load.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weft_gossip::{Mesh, PeerName};
-use weft_sleeve::path::Path;
+use weft_sleeve::path::{LinkSample, Path};
+use weft_sleeve::rate::Rate;
 
-use super::costs::{Graph, Hops, Relayed, cost};
+use super::costs::{Graph, Hop, Hops, Relayed, UNLIMITED, cost};
+use super::load::{Explained, LinkLoad};
 use super::paths::RELAY_PATHS;
-use crate::peers::entries::{LinkQuality, RelayedPeer};
+use crate::peers::entries::{LinkQuality, LinkRates, RelayedPeer};
 
 /// Round-trip loss below this percentage is not published, because such low values are mostly sampling noise.
 const LOSSY: u16 = 10;
@@ -44,16 +47,15 @@ impl SiteLinks {
         Self { own_site, own: BTreeMap::new(), topology: Topology::default() }
     }
 
-    /// Publishes the quality of our link to a gateway; `loss` is in per cent. Returns whether the record changed.
+    /// Publishes the quality of our link to a gateway. Returns whether the record changed.
     pub(crate) fn publish(
         &mut self,
         to: PeerName,
-        round_trip: Duration,
-        loss: u8,
+        sample: LinkSample,
         mesh: &mut Mesh,
         now: Instant,
     ) -> bool {
-        let quality = self.own.entry(to).or_default().follow(round_trip, loss, now);
+        let quality = self.own.entry(to).or_default().follow(sample, now);
         let is_change = mesh.own_record().entries.get(&to).readable() != Some(quality);
         if is_change {
             mesh.set(&to, Some(&quality), now);
@@ -80,20 +82,24 @@ impl SiteLinks {
         let Topology { sites, links, .. } = &self.topology;
         let sites_of = move |[one, two]: &[PeerName; 2]| ends(sites.get(one), sites.get(two));
         let mut best = BTreeMap::new();
+        // The other links of a site may wait in the queue of a full one, whose cost does not show it.
+        let full = links.iter().filter(|(_, quality)| quality.is_full);
+        let loaded: BTreeSet<_> = full.map(|(gateways, _)| sites_of(gateways)).collect();
         for (gateways, quality) in links {
             let lowest = best.entry(sites_of(gateways)).or_insert(u32::MAX);
             *lowest = cost(*quality).min(*lowest);
         }
         links.iter().map(|(gateways, quality)| (*gateways, *quality)).filter(move |(gateways, quality)| {
             let best = best[&sites_of(gateways)];
-            quality.loss > 0 || cost(*quality) > best + best / 2 + MARGIN
+            let is_slow = cost(*quality) > best + best / 2 + MARGIN;
+            quality.loss > 0 || (is_slow && !loaded.contains(&sites_of(gateways)))
         })
     }
 
-    /// Whether a path through relays is clearly cheaper than this gateway's own link to a peer.
+    /// Whether a path through relays is clearly better than this gateway's own link to a peer.
     pub(crate) fn has_shortcut(&self, mesh: &Mesh, to: PeerName) -> bool {
-        let Some(direct) = self.direct_cost(mesh, to) else { return false };
-        self.graph(mesh, to).shortest(&BTreeSet::new()).is_some_and(|path| path.tie < direct)
+        self.direct(mesh, to).is_some()
+            && self.graph(mesh, to).shortest(&BTreeSet::new()).is_some_and(|path| path.is_shortcut)
     }
 
     /// Returns the paths to a peer that use no relay in `avoid`, best first. The result always includes the direct
@@ -103,21 +109,21 @@ impl SiteLinks {
             alternatives(avoid, |avoid| {
                 let relays =
                     mesh.relay_paths(to, avoid.clone(), |one, two| are_direct(mesh, one, two)).next()?;
-                Some(Relayed { relays, tie: 0 })
+                Some(Relayed { relays, is_shortcut: false })
             })
         } else {
             let graph = self.graph(mesh, to);
             alternatives(avoid, |avoid| graph.shortest(avoid))
         };
-        let direct = self.direct_cost(mesh, to).unwrap_or(0);
-        let (cheaper, others): (Vec<_>, Vec<_>) = found.iter().partition(|path| path.tie < direct);
+        let (better, others): (Vec<_>, Vec<_>) = found.iter().partition(|path| path.is_shortcut);
         let through = |path: &Relayed| Path::through(&path.relays).ok();
         let others = others.into_iter().filter_map(through);
-        cheaper.into_iter().filter_map(through).chain([Path::DIRECT]).chain(others).collect()
+        better.into_iter().filter_map(through).chain([Path::DIRECT]).chain(others).collect()
     }
 
-    fn direct_cost(&self, mesh: &Mesh, to: PeerName) -> Option<u32> {
-        self.topology.links.get(&ends(mesh.name(), to)).copied().map(cost)
+    fn direct(&self, mesh: &Mesh, to: PeerName) -> Option<Hop> {
+        let is_measured = self.topology.links.contains_key(&ends(mesh.name(), to));
+        is_measured.then(|| self.topology.link(mesh.name(), to))
     }
 
     fn site<'a>(&'a self, mesh: &'a Mesh, peer: PeerName) -> Option<&'a str> {
@@ -125,9 +131,16 @@ impl SiteLinks {
     }
 
     fn graph(&self, mesh: &Mesh, to: PeerName) -> Graph<'_> {
-        let hops = |end| self.topology.hops(mesh, end, self.site(mesh, end).unwrap_or_default());
-        let between = &self.topology.between;
-        Graph { pair: ends(mesh.name(), to), first: hops(mesh.name()), between, last: hops(to) }
+        let Self { topology, own_site, .. } = self;
+        let me = mesh.name();
+        let their_site = self.site(mesh, to).unwrap_or_default();
+        Graph {
+            pair: ends(me, to),
+            direct: self.direct(mesh, to),
+            first: topology.hops(mesh, me, own_site, |gateway| topology.link(me, gateway)),
+            between: &topology.between,
+            last: topology.hops(mesh, to, their_site, |gateway| topology.link(gateway, to)),
+        }
     }
 }
 
@@ -160,20 +173,28 @@ struct SmoothedQuality {
     first_measured: Option<Instant>,
     round_trip: Hysteresis,
     loss: Hysteresis,
+    load: LinkLoad,
 }
 
 impl SmoothedQuality {
-    /// Takes a measurement, with `loss` in per cent, and returns the quality to publish.
-    fn follow(&mut self, round_trip: Duration, loss: u8, now: Instant) -> LinkQuality {
+    /// Takes a measurement, and returns the quality to publish.
+    fn follow(&mut self, sample: LinkSample, now: Instant) -> LinkQuality {
         // Routers answer the first heartbeats late during startup, so a lower RTT on a new link is accepted at once.
         let is_new = now < *self.first_measured.get_or_insert(now) + NEW_FOR;
+        let usual = Duration::from_millis(self.round_trip.value.into());
+        let loss = u16::from(sample.loss);
+        let (round_trip, loss) = match self.load.explain(sample, usual, now) {
+            Explained::Nothing => (sample.rtt, loss),
+            Explained::Delay => (sample.rtt.min(usual), loss),
+            Explained::DelayAndLoss => (sample.rtt.min(usual), loss.min(self.loss.value)),
+        };
         let milliseconds = u16::try_from(round_trip.as_millis()).unwrap_or(u16::MAX);
         self.round_trip.follow(milliseconds, if is_new { Duration::ZERO } else { IMPROVEMENT_DELAY }, now);
-        self.loss.follow(loss.into(), IMPROVEMENT_DELAY, now);
+        self.loss.follow(loss, IMPROVEMENT_DELAY, now);
         if self.loss.value < LOSSY {
             self.loss = Hysteresis::default();
         }
-        LinkQuality { round_trip: self.round_trip.value, loss: self.loss.value }
+        LinkQuality { round_trip: self.round_trip.value, loss: self.loss.value, is_full: self.load.is_full() }
     }
 }
 
@@ -189,6 +210,8 @@ struct Topology {
     sites: BTreeMap<PeerName, String>,
     /// The measured inter-site links, by their two gateways, with the worse of the two ends' measurements.
     links: BTreeMap<[PeerName; 2], LinkQuality>,
+    /// The gateways that have a configured rate.
+    rates: BTreeMap<PeerName, LinkRates>,
     between: BTreeMap<PeerName, Hops>,
 }
 
@@ -199,28 +222,43 @@ impl Topology {
         let mut topology = Self { sites, ..Self::default() };
         topology.sites.insert(mesh.name(), own_site.to_owned());
         for one in topology.sites.keys() {
-            let entries = mesh.record_entries(*one).into_iter();
-            for (two, reported) in entries.flat_map(|entries| entries.readable::<LinkQuality>()) {
+            let Some(entries) = mesh.record_entries(*one) else { continue };
+            topology.rates.extend(entries.get::<LinkRates>(&()).readable().map(|rates| (*one, rates)));
+            for (two, reported) in entries.readable::<LinkQuality>() {
                 if topology.sites.contains_key(&two) && mesh.connected(*one, two) {
                     let quality = topology.links.entry(ends(*one, two)).or_default();
                     quality.round_trip = quality.round_trip.max(reported.round_trip);
                     quality.loss = quality.loss.max(reported.loss);
+                    quality.is_full |= reported.is_full;
                 }
             }
         }
-        let between = topology.sites.iter().map(|(one, site)| (*one, topology.hops(mesh, *one, site)));
+        let between = topology
+            .sites
+            .iter()
+            .map(|(one, site)| (*one, topology.hops(mesh, *one, site, |two| topology.link(*one, two))));
         topology.between = between.collect();
         topology
     }
 
-    /// Returns the hops between a router of `site` and the gateways. Only a hop between sites needs a session.
-    fn hops(&self, mesh: &Mesh, one: PeerName, site: &str) -> Hops {
+    /// Returns one direction of a link between sites. A gateway with only one rate is taken to be symmetric.
+    fn link(&self, from: PeerName, to: PeerName) -> Hop {
+        let sent = self.rates.get(&from).and_then(|rates| rates.uplink.or(rates.downlink));
+        let received = self.rates.get(&to).and_then(|rates| rates.downlink.or(rates.uplink));
+        Hop {
+            cost: self.links.get(&ends(from, to)).copied().map_or(UNMEASURED, cost),
+            rate: sent.into_iter().chain(received).min().map_or(UNLIMITED, Rate::bits_per_second),
+        }
+    }
+
+    /// Returns the hops between a router of `site` and the gateways. Only a hop between sites needs a session,
+    /// and `link` describes it.
+    fn hops(&self, mesh: &Mesh, one: PeerName, site: &str, link: impl Fn(PeerName) -> Hop) -> Hops {
         let mut hops = Hops::new();
         for (two, there) in self.sites.iter().filter(|(two, _)| **two != one) {
             let is_near = there == site;
             if (is_near || mesh.connected(one, *two)) && are_direct(mesh, one, *two) {
-                let link = self.links.get(&ends(one, *two)).copied().map_or(UNMEASURED, cost);
-                hops.insert(*two, if is_near { 0 } else { link });
+                hops.insert(*two, if is_near { Hop { cost: 0, rate: UNLIMITED } } else { link(*two) });
             }
         }
         hops
@@ -255,14 +293,19 @@ fn alternatives(
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
 mod tests {
+    use weft_sleeve::path::Traffic;
+
     use super::*;
+
+    fn idle(round_trip: u64, loss: u8) -> LinkSample {
+        LinkSample { rtt: Duration::from_millis(round_trip), loss, traffic: Traffic::default() }
+    }
 
     #[test]
     fn link_quality_degrades_at_once_and_improves_after_a_delay() {
         let (mut steady, start) = (SmoothedQuality::default(), Instant::now());
         let mut at = |second, round_trip, loss| {
-            let quality =
-                steady.follow(Duration::from_millis(round_trip), loss, start + Duration::from_secs(second));
+            let quality = steady.follow(idle(round_trip, loss), start + Duration::from_secs(second));
             (quality.round_trip, quality.loss)
         };
         assert_eq!(at(0, 700, 0), (700, 0));
@@ -281,9 +324,53 @@ mod tests {
         let start = Instant::now();
         for second in 0..300 {
             let round_trip = if second > 30 && second % 20 < 10 { 200 } else { 20 };
-            let published =
-                steady.follow(Duration::from_millis(round_trip), 0, start + Duration::from_secs(second));
+            let published = steady.follow(idle(round_trip, 0), start + Duration::from_secs(second));
             assert_eq!(published.round_trip, if second < 40 { 20 } else { 200 }, "after {second} s");
         }
+    }
+
+    /// Runs phases of (seconds, Mbit/s, RTT, loss) on a link of 20 ms. Returns its highest cost, on which both ends agree.
+    fn highest_cost(phases: &[(u32, u64, u64, u8)]) -> u32 {
+        let [mut sender, mut receiver] = [(); 2].map(|()| SmoothedQuality::default());
+        let mut now = Instant::now();
+        let mut bytes = 0;
+        let mut highest = 0;
+        for &(seconds, megabits, round_trip, loss) in [(30, 0, 20, 0)].iter().chain(phases) {
+            for _ in 0..2 * seconds {
+                now += Duration::from_millis(500);
+                bytes += megabits * 62_500;
+                let sample = |sent, received| LinkSample {
+                    traffic: Traffic { sent, received },
+                    ..idle(round_trip, loss)
+                };
+                let quality = sender.follow(sample(bytes, 0), now);
+                assert_eq!(receiver.follow(sample(0, bytes), now), quality);
+                highest = cost(quality).max(highest);
+            }
+        }
+        highest
+    }
+
+    #[test]
+    fn a_link_that_is_full_of_its_own_load_keeps_its_cost() {
+        let backup = [(3, 20, 20, 0), (600, 20, 270, 0)];
+        assert_eq!(highest_cost(&backup), 20);
+        for pause in 0..30 {
+            assert_eq!(highest_cost(&[&backup[..], &[(pause, 0, 20, 0)], &backup].concat()), 20, "{pause} s");
+        }
+        assert_eq!(highest_cost(&[(60, 5, 20, 0), backup[0], backup[1]]), 20, "on top of other load");
+        assert_eq!(
+            highest_cost(&[(60, 20, 20, 0), (5, 20, 40, 0), (5, 20, 60, 0), (5, 20, 99, 0)]),
+            20,
+            "slowly"
+        );
+        assert_eq!(highest_cost(&[(3, 40, 20, 30), (60, 40, 270, 50), (3, 0, 20, 20)]), 20, "a flood");
+    }
+
+    #[test]
+    fn load_does_not_hide_a_link_that_has_become_worse() {
+        assert_eq!(highest_cost(&[(30, 20, 20, 0), (1, 20, 120, 0)]), 120, "a new route");
+        assert_eq!(highest_cost(&[(30, 20, 20, 0), (1, 20, 25, 10)]), 420, "loss without a queue");
+        assert_eq!(highest_cost(&[(30, 20, 270, 0), (5, 2, 270, 0)]), 270, "another sender's queue");
     }
 }

@@ -14,7 +14,7 @@ use weft_sleeve::congestion::Congestion;
 use weft_sleeve::dataplane::Command;
 use weft_sleeve::handshake::{Handshakes, KnownPeer};
 use weft_sleeve::packet::Destination;
-use weft_sleeve::path::{Path, PathState};
+use weft_sleeve::path::{LinkSample, Path};
 
 use crate::peers::Output;
 use crate::peers::datapath::{
@@ -178,22 +178,12 @@ impl Forwarding {
         self.datapaths.set_plaintext(plaintext(&self.trusted, mesh), now);
     }
 
-    /// Handles a path measurement from the data plane. A gateway also publishes the quality of its inter-site links.
-    pub(crate) fn handle_path(
-        &mut self,
-        peer: PeerName,
-        path: Path,
-        state: PathState,
-        mesh: &mut Mesh,
-        now: Instant,
-    ) {
-        self.datapaths.handle_path(peer, path, state, now);
-        let PathState::Up { rtt, loss, .. } = state else { return };
-        let is_site_link = path.is_direct() && is_in_other_site(peer, mesh);
-        if !is_site_link {
+    /// Publishes the quality of this gateway's link to another site.
+    pub(crate) fn handle_link(&mut self, peer: PeerName, sample: LinkSample, mesh: &mut Mesh, now: Instant) {
+        if !is_in_other_site(peer, mesh) {
             return;
         }
-        if self.site_links.publish(peer, rtt, loss, mesh, now) {
+        if self.site_links.publish(peer, sample, mesh, now) {
             self.refresh_links(mesh, now);
         }
         // A link that works has no periodic search, and the relays of a shortcut may have become usable.

@@ -119,6 +119,7 @@ impl Host {
                 }
                 event @ (Event::Path { .. }
                 | Event::Pong { .. }
+                | Event::Link { .. }
                 | Event::Congested(_)
                 | Event::Counters(_)) => self.seen.push(event),
             }
