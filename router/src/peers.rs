@@ -43,6 +43,8 @@ pub(crate) enum Output {
     Transport(weft_gossip::Output),
     /// Send a command to the data plane.
     Data(Command),
+    /// Give the DNS server the sites, nearest first.
+    Sites(Vec<weft_dns::SiteId>),
     /// Probe the kernel datapath to the peer whose VXLAN device has this MAC address.
     Probe { mac: MacAddr, size: Size, datapath: ProbeDatapath },
     /// Look up the source address of the route to a peer.

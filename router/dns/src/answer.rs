@@ -58,7 +58,7 @@ pub fn reply(zone: &Zone, scope: Scope<'_>, query: &[u8], transport: Transport) 
         return Reply::Answer(error(&query, OptRcode::FORMERR));
     };
     let name = asked.qname().to_string().to_ascii_lowercase();
-    let Some(found) = zone.find(&name, scope) else { return Reply::Forward };
+    let Some(found) = zone.find_nearest(&name, scope) else { return Reply::Forward };
     if query.opt().is_some_and(|opt| opt.version() != 0) {
         return Reply::Answer(error(&query, OptRcode::BADVERS));
     }

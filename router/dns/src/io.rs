@@ -26,7 +26,7 @@ use weft_api::DNS_ADDRESS;
 use weft_gossip::PeerName;
 use weft_gossip::io::supervisor::supervise;
 
-use crate::{Clients, Named, Zone};
+use crate::{Clients, Named, SiteId, Zone};
 pub use upstream::container_resolv_conf;
 
 const PORT: u16 = 53;
@@ -105,6 +105,11 @@ impl NameServer {
     /// Replaces the named containers of a peer, which may be this host.
     pub fn update(&self, peer: PeerName, containers: Vec<Arc<Named>>) {
         self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
+    }
+
+    /// Sets the order of the sites, nearest first.
+    pub fn set_sites(&self, sites: Vec<SiteId>) {
+        self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).set_sites(sites);
     }
 
     /// Replaces the set of local clients.

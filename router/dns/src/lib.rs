@@ -46,4 +46,5 @@ pub use io::{Event, NameServer, container_resolv_conf};
 use resolvers::resolvers;
 pub use scope::{Directory, Scope};
 use slots::Slots;
+pub use zone::nearest::SiteId;
 pub use zone::{Named, Zone};

@@ -1,5 +1,7 @@
 //! The names and addresses of all containers, indexed for forward and reverse lookups.
 
+pub(crate) mod nearest;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,6 +23,8 @@ pub struct Named {
     pub addresses: Box<[IpAddr]>,
     /// Whether the data plane currently cannot reach the container's host.
     pub unreachable: bool,
+    /// The site of the container's host.
+    pub site: nearest::SiteId,
 }
 
 impl Named {
@@ -70,6 +74,8 @@ type Holders = Vec<Arc<Named>>;
 pub struct Zone {
     /// The ranges of the containers' addresses.
     ranges: Vec<IpNet>,
+    /// The sites, nearest first.
+    sites: Vec<nearest::SiteId>,
     of_peer: BTreeMap<PeerName, Vec<Arc<Named>>>,
     /// By name or alias, without the namespace.
     by_name: BTreeMap<Box<str>, Holders>,

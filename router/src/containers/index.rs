@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{Health, NAMES_LIMIT, OutOfRotation, parse_full_name, split_name};
-use weft_dns::{Directory, Named};
+use weft_dns::{Directory, Named, SiteId};
 use weft_fastpath::MacAddr;
 use weft_gossip::{PeerName, RecordEntries, RecordEntry};
 use weft_policy::PackedLabels;
@@ -50,6 +50,7 @@ impl Listed {
                 registration,
                 addresses: network.endpoint(peer, mac)?.addresses.into_iter().collect(),
                 unreachable: is_unreachable(peer, network),
+                site: site(peer, network),
             }),
             can_serve: !cannot_serve,
         })
@@ -225,6 +226,11 @@ fn is_unreachable(peer: PeerName, network: &Network) -> bool {
     network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none())
 }
 
+/// Returns the site of a router, which may be this one.
+fn site(peer: PeerName, network: &Network) -> SiteId {
+    SiteId::of(&network.mesh.record(peer).unwrap_or(network.mesh.own_record()).site)
+}
+
 /// Returns the containers on the host of `peer` (possibly this host), each with a hash of what [`Listed::read`] reads.
 fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
     fn include<F: RecordEntry<Id = MacAddr>>(entries: &RecordEntries, hashes: &mut BTreeMap<MacAddr, u64>) {
@@ -235,7 +241,7 @@ fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
     let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
         return BTreeMap::new();
     };
-    let seed = u64::from(is_unreachable(peer, network));
+    let seed = key((is_unreachable(peer, network), site(peer, network)));
     let mut hashes = network.macs(peer).map(|mac| (mac, seed)).collect();
     include::<Endpoint>(entries, &mut hashes);
     include::<Container>(entries, &mut hashes);

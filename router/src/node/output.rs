@@ -67,6 +67,8 @@ pub enum Output {
     AttachAgain(Box<weft_api::Attachment>),
     /// Give the DNS server all named containers of one router, which may be this one.
     Names(PeerName, Vec<Arc<Named>>),
+    /// Give the DNS server the sites, nearest first.
+    Sites(Vec<weft_dns::SiteId>),
     /// Give the DNS server the local containers and their policies.
     DnsClients(Clients),
     /// Pass a diagnostic call to the reconciler, which adds its host checks and sends the reply.
@@ -84,6 +86,7 @@ impl From<peers::Output> for Output {
         match output {
             peers::Output::Transport(output) => Self::Transport(output),
             peers::Output::Data(command) => Self::Data(command),
+            peers::Output::Sites(sites) => Self::Sites(sites),
             peers::Output::FindRoute { peer, address } => Self::FindRoute { peer, address },
             peers::Output::Probe { mac, size, datapath } => Self::Probe { mac, size, datapath },
         }

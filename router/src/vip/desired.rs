@@ -12,7 +12,7 @@ use super::VipController;
 use super::entries::Published;
 use crate::containers::Containers;
 use crate::containers::attachments::Attachment;
-use crate::containers::index::NameIndex;
+use crate::containers::index::{Listed, NameIndex};
 use crate::peers::network::Network;
 use crate::policy::{Exemption, Exemptions};
 
@@ -174,7 +174,8 @@ impl VipController {
         backend.has_gateway || has_other_bridge && allows_asymmetric_path
     }
 
-    /// Returns the backends of a published port. Those on unreachable hosts are included only if there are no others.
+    /// Returns the backends of a published port. Those in other sites, and after them those on unreachable hosts, are
+    /// included only if there are no others.
     fn backends(&self, published: IpAddr, to: &Published, context: &PlanContext<'_>) -> Vec<Backend> {
         let at = |addresses: BTreeSet<IpAddr>| {
             Some(SocketAddr::new(of_version(published, addresses).next()?, to.port))
@@ -191,8 +192,14 @@ impl VipController {
             return backends;
         }
         let elsewhere = context.names.called_elsewhere(&to.name).filter(|(_, one)| one.is_backend());
-        let has_reachable = !backends.is_empty() || elsewhere.clone().any(|(_, one)| !one.named.unreachable);
-        for (peer, one) in elsewhere.filter(|(_, one)| !has_reachable || !one.named.unreachable) {
+        let elsewhere =
+            elsewhere.filter(|(_, one)| at(one.named.addresses.iter().copied().collect()).is_some());
+        let rank = |(peer, listed): &(PeerName, &Listed)| {
+            (listed.named.unreachable, context.network.is_in_other_site(*peer))
+        };
+        let here = (!backends.is_empty()).then_some((false, false));
+        let best = here.or_else(|| elsewhere.clone().map(|backend| rank(&backend)).min());
+        for (peer, one) in elsewhere.filter(|backend| Some(rank(backend)) == best) {
             let needs_router = !context.network.is_reached_by_kernel(peer);
             backends.extend(at(one.named.addresses.iter().copied().collect()).map(|address| Backend {
                 address,

@@ -191,6 +191,7 @@ impl World {
             Output::Transport(_)
             | Output::Data(_)
             | Output::Names(..)
+            | Output::Sites(_)
             | Output::Detached { .. }
             | Output::DnsClients(_)
             | Output::SavePods(_)

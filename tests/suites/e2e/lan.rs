@@ -12,7 +12,7 @@ mod docker;
 pub(crate) mod egress;
 mod invalid;
 pub(crate) mod publish;
-mod visits;
+pub(crate) mod visits;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

@@ -11,6 +11,7 @@ mod cuts;
 mod groups;
 mod joining;
 mod nat;
+mod nearest;
 mod slow_links;
 
 use std::net::Ipv4Addr;

@@ -76,6 +76,24 @@ impl SiteLinks {
         before != self.topology
     }
 
+    /// Returns the reachable sites by the cost of the cheapest path (Dijkstra), starting with this router's own.
+    pub(crate) fn sites_by_distance(&self, me: PeerName) -> Vec<&str> {
+        let mut sites = Vec::new();
+        let mut visited = BTreeSet::new();
+        let mut frontier = BTreeSet::from([(0_u32, me)]);
+        while let Some((distance, router)) = frontier.pop_first() {
+            if !visited.insert(router) {
+                continue;
+            }
+            let site =
+                self.topology.sites.get(&router).map(String::as_str).filter(|site| !sites.contains(site));
+            sites.extend(site);
+            let hops = self.topology.between.get(&router).into_iter().flatten();
+            frontier.extend(hops.map(|(next, hop)| (distance.saturating_add(hop.cost), *next)));
+        }
+        sites
+    }
+
     /// Returns the two gateways and the quality of each link that loses packets, or is much slower than another between
     /// the same two sites.
     pub(crate) fn degraded(&self) -> impl Iterator<Item = ([PeerName; 2], LinkQuality)> {

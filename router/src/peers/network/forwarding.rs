@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use weft_dns::SiteId;
 use weft_gossip::{Connected, Mesh, PeerName};
 use weft_sleeve::congestion::Congestion;
 use weft_sleeve::dataplane::Command;
@@ -266,6 +267,8 @@ impl Forwarding {
         if !self.site_links.refresh(mesh) {
             return;
         }
+        let sites = self.site_links.sites_by_distance(mesh.name());
+        self.outputs.push_back(Output::Sites(sites.into_iter().map(SiteId::of).collect()));
         let elsewhere = mesh.records().filter(|record| record.site != mesh.own_record().site);
         let is_affected = |peer: &PeerName| {
             self.datapaths.paths(*peer) != [Path::DIRECT] || self.site_links.has_shortcut(mesh, *peer)

@@ -10,23 +10,23 @@ use weft_tests::traffic::{Background, POLL_TIMEOUT};
 use weft_tests::{Netns, deadline};
 
 /// The port of the server, for TCP and UDP.
-pub(super) const PORT: u16 = 8443;
+pub(crate) const PORT: u16 = 8443;
 /// The client's timeout, which is shorter than TCP's first SYN retransmission.
 const TIMEOUT: Duration = Duration::from_millis(900);
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Answers until it is dropped.
-pub(super) struct Greeter(#[expect(dead_code, reason = "the threads end with it")] [Background<()>; 2]);
+pub(crate) struct Greeter(#[expect(dead_code, reason = "the threads end with it")] [Background<()>; 2]);
 
 /// The server's reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Greeting {
-    pub(super) server: String,
+pub(crate) struct Greeting {
+    pub(crate) server: String,
     pub(super) client: IpAddr,
 }
 
 impl Greeter {
-    pub(super) fn start(netns: &Netns, name: &str) -> Result<Self> {
+    pub(crate) fn start(netns: &Netns, name: &str) -> Result<Self> {
         let everywhere = (Ipv6Addr::UNSPECIFIED, PORT);
         let (listener, socket) =
             netns.run(|| Ok((TcpListener::bind(everywhere)?, UdpSocket::bind(everywhere)?)))?;
@@ -75,7 +75,7 @@ fn connect(to: SocketAddr) -> io::Result<Greeting> {
 }
 
 /// Connects once.
-pub(super) fn visit(from: &Netns, to: impl Into<SocketAddr>) -> Result<io::Result<Greeting>> {
+pub(crate) fn visit(from: &Netns, to: impl Into<SocketAddr>) -> Result<io::Result<Greeting>> {
     let to = to.into();
     from.run(|| Ok(connect(to)))
 }
