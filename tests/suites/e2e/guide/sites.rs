@@ -70,6 +70,11 @@ fn an_office_behind_nat() -> Result<()> {
 }
 
 #[test]
+fn two_sites_behind_nat() -> Result<()> {
+    follow(&["## Two sites behind NAT"], &[("lyon", 1, Edge::Nat), ("nice", 1, Edge::Nat)])
+}
+
+#[test]
 fn a_hub_with_spokes() -> Result<()> {
     follow(
         &["## Hub and spoke"],
