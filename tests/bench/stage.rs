@@ -34,6 +34,8 @@ pub(crate) struct Stage {
     pub(crate) wan: Option<Wan>,
     /// The `uplink-rate` that the first host gets as a gateway, in Mbit/s.
     pub(crate) uplink_megabits: Option<u32>,
+    /// The `downlink-rate` that the second host gets as a gateway, in Mbit/s.
+    pub(crate) downlink_megabits: Option<u32>,
     pub(crate) fabric: Fabric,
 }
 
@@ -56,8 +58,14 @@ impl Stage {
 
     /// Two hosts with public addresses in two sites.
     pub(crate) fn far() -> Result<Self> {
+        Self::sites(2)
+    }
+
+    /// The same, with a host behind NAT in each further site.
+    pub(crate) fn sites(count: u8) -> Result<Self> {
         let fabric = Fabric::new()?;
-        let hosts = vec![fabric.host_on("host1", &[0])?, fabric.host_on("host2", &[1])?];
+        let hosts = (0..count).map(|site| fabric.host_on(&format!("host{}", site + 1), &[site]));
+        let hosts = hosts.collect::<Result<Vec<_>>>()?;
         let wan = Wan::new(&fabric, &hosts)?;
         wan.set_edge(1, Edge::Public)?;
         Self::between(fabric, hosts, Some(wan))
@@ -65,7 +73,15 @@ impl Stage {
 
     fn between(fabric: Fabric, hosts: Vec<Host>, wan: Option<Wan>) -> Result<Self> {
         let containers = vec![fabric.container("c1")?, fabric.container("c2")?];
-        Ok(Self { daemons: Vec::new(), hosts, containers, wan, uplink_megabits: None, fabric })
+        Ok(Self {
+            daemons: Vec::new(),
+            hosts,
+            containers,
+            wan,
+            uplink_megabits: None,
+            downlink_megabits: None,
+            fabric,
+        })
     }
 
     /// Changes the link's offloads while the system runs.

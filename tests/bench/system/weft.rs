@@ -20,14 +20,21 @@ pub(crate) fn encrypted(stage: &mut Stage, arguments: &[&str]) -> Result<()> {
     attach(stage, "sleeve")
 }
 
-/// Two sites with one gateway in each. Their session and their frames share one UDP port.
+/// Sites with one gateway in each. Their session and their frames share one UDP port.
 pub(super) fn gateways(stage: &mut Stage) -> Result<()> {
     let rate = stage.uplink_megabits.map(|megabits| format!("--uplink-rate={megabits}mbit"));
     let east: Vec<&str> = ["--gateway", "--site", "east"].into_iter().chain(rate.as_deref()).collect();
     let first = format!("quic://{}", stage.hosts[0].address());
     stage.hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
     stage.hosts[0].launch(&east)?;
-    stage.hosts[1].launch(&["--gateway", "--site", "west", &first])?;
+    let rate = stage.downlink_megabits.map(|megabits| format!("--downlink-rate={megabits}mbit"));
+    stage.hosts[1].launch(&Vec::from_iter(
+        ["--gateway", "--site", "west", &first].into_iter().chain(rate.as_deref()),
+    ))?;
+    let second = format!("quic://{}", stage.hosts[1].address());
+    if let Some(shop) = stage.hosts.get_mut(2) {
+        shop.launch(&["--gateway", "--site", "shop", &first, &second])?;
+    }
     settle(&mut stage.hosts)?;
     attach(stage, "sleeve")
 }

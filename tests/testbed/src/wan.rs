@@ -46,6 +46,11 @@ fn site_of(address: Ipv4Addr) -> u8 {
     address.octets()[2]
 }
 
+/// The parameters of a token bucket with hardly any burst.
+fn fifo(megabits: u32, queue: Duration) -> String {
+    format!("rate {megabits}mbit burst 32k latency {}ms", queue.as_millis())
+}
+
 impl Wan {
     /// Connects the segments of these hosts. Site 0 has public addresses, and all others are behind NAT.
     ///
@@ -146,7 +151,7 @@ impl Wan {
     /// # Errors
     /// When `tc` fails.
     pub fn limit_rate(&self, site: u8, megabits: u32) -> Result<()> {
-        self.shape(site, &format!("rate {megabits}mbit burst 256k latency 50ms"))
+        self.shape(&format!("seg{site}"), &format!("rate {megabits}mbit burst 256k latency 50ms"))
     }
 
     /// Limits what enters a site to this many Mbit/s, with hardly any burst, behind a FIFO of this length.
@@ -154,11 +159,27 @@ impl Wan {
     /// # Errors
     /// When `tc` fails.
     pub fn limit_rate_with_queue(&self, site: u8, megabits: u32, queue: Duration) -> Result<()> {
-        self.shape(site, &format!("rate {megabits}mbit burst 32k latency {}ms", queue.as_millis()))
+        self.shape(&format!("seg{site}"), &fifo(megabits, queue))
     }
 
-    fn shape(&self, site: u8, parameters: &str) -> Result<()> {
-        let words = format!("qdisc replace dev seg{site} root tbf {parameters}");
+    /// Limits only what one site sends to another, like a line of their own, behind a FIFO of this length.
+    ///
+    /// # Errors
+    /// When `ip` or `tc` fails.
+    pub fn limit_line(&self, from: u8, to: u8, megabits: u32, queue: Duration) -> Result<()> {
+        // These packets leave through a second port of the site's segment, which has the queue.
+        self.netns.ip(&format!("link add name line{to} up type veth peer name end{to}"))?;
+        self.netns.ip(&format!("link set dev end{to} master seg{to} up"))?;
+        self.netns
+            .run(|| Ok(std::fs::write(format!("/proc/sys/net/ipv4/conf/line{to}/arp_ignore"), "1")?))?;
+        self.netns.ip(&format!("addr add 10.99.{to}.253/32 dev line{to}"))?;
+        self.netns.ip(&format!("route add 10.99.{to}.0/24 dev line{to} table 101"))?;
+        self.netns.ip(&format!("rule add iif internet from 10.99.{from}.0/24 lookup 101"))?;
+        self.shape(&format!("line{to}"), &fifo(megabits, queue))
+    }
+
+    fn shape(&self, device: &str, parameters: &str) -> Result<()> {
+        let words = format!("qdisc replace dev {device} root tbf {parameters}");
         self.netns
             .execute(Command::new("tc").args(words.split(' ')), "", Duration::from_secs(10))?
             .success("tc")?;

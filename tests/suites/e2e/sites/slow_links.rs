@@ -11,19 +11,20 @@ fn tc(netns: &Netns, words: &str) -> Result<String> {
 }
 
 /// Sends TCP from behind the gateway `east1` through a bottleneck of 4 Mbit/s, whose FIFO of 500 ms must stay short.
-/// The bottleneck is the gateway's own NIC, unless the gateway is given the rate.
-fn the_fifo_stays_short(rate: Option<&str>) -> Result<()> {
+/// The bottleneck is the gateway's own NIC, unless one of the gateways is given the rate.
+fn the_fifo_stays_short(east: Option<&str>, west: Option<&str>) -> Result<()> {
     scenario(|fabric| {
         let (mut hosts, _wan) = build(fabric, &[("east", 2), ("west", 1)])?;
         let gateway = hosts[0].address().to_string();
-        hosts[0].launch(&Vec::from_iter(["--site=east", "--gateway"].into_iter().chain(rate)))?;
+        hosts[0].launch(&Vec::from_iter(["--site=east", "--gateway"].into_iter().chain(east)))?;
         hosts[1].launch(&["--site=east", &gateway])?;
-        hosts[2].launch(&["--site=west", "--gateway", &format!("quic://{gateway}")])?;
+        let target = format!("quic://{gateway}");
+        hosts[2].launch(&Vec::from_iter(["--site=west", "--gateway", &target].into_iter().chain(west)))?;
         settle(&mut hosts)?;
         let containers = attach_each(fabric, &hosts)?;
         soon(&containers[1], &containers[2])?;
         let (netns, device) =
-            if rate.is_some() { (fabric.netns(), "seg1") } else { (hosts[0].netns(), "eth0") };
+            if east.or(west).is_some() { (fabric.netns(), "seg1") } else { (hosts[0].netns(), "eth0") };
         tc(netns, &format!("qdisc replace dev {device} root tbf rate 4mbit burst 32k latency 500ms"))?;
         let began = deadline::now();
         let stream = TcpFlow::start(&containers[1], &containers[2], Duration::ZERO)?;
@@ -45,12 +46,36 @@ fn the_fifo_stays_short(rate: Option<&str>) -> Result<()> {
 
 #[test]
 fn a_gateway_with_an_uplink_rate_paces_what_it_relays() -> Result<()> {
-    the_fifo_stays_short(Some("--uplink-rate=4mbit"))
+    the_fifo_stays_short(Some("--uplink-rate=4mbit"), None)
+}
+
+#[test]
+fn a_gateway_paces_to_the_downlink_rate_of_another() -> Result<()> {
+    the_fifo_stays_short(None, Some("--downlink-rate=4mbit"))
+}
+
+#[test]
+fn a_much_slower_gateway_is_used_only_while_the_other_is_gone() -> Result<()> {
+    scenario(|fabric| {
+        let (mut hosts, wan) = build(fabric, &[("east", 2), ("west", 1)])?;
+        let east = targets(&wan, &hosts[..2]);
+        let fast = hosts[0].address().to_string();
+        hosts[0].launch(&["--site=east", "--gateway"])?;
+        hosts[1].launch(&["--site=east", "--gateway", "--uplink-rate=2mbit", &fast])?;
+        launch(&mut hosts[2..], 1, &east)?;
+        settle(&mut hosts)?;
+        let containers = attach_each(fabric, &hosts)?;
+        deadline::until_true("even its own frames take the fast gateway", 30 * SECOND, || {
+            Ok(relays(&hosts[1], &hosts[2])? == ["east1"] && relays(&hosts[2], &hosts[1])? == ["east1"])
+        })?;
+        hosts[0].kill()?;
+        soon(&containers[1], &containers[2])
+    })
 }
 
 #[test]
 fn a_gateway_builds_no_queue_in_its_own_nic() -> Result<()> {
-    the_fifo_stays_short(None)
+    the_fifo_stays_short(None, None)
 }
 
 #[test]
