@@ -24,7 +24,7 @@ use crate::peer::PeerName;
 use crate::record::ADDRESS_LIMIT;
 use crate::target::{Target, TransportKind};
 use crate::timers::Timers;
-use backoff::Backoff;
+use backoff::{Backoff, Priority};
 use window::Window;
 
 /// Retry interval for a target that is this router itself: its DNS name may later resolve to another host.
@@ -279,7 +279,12 @@ impl Dialer {
     ) -> bool {
         let has_few_targets = !matches!(self.candidates.keys().nth(FEW_TARGETS), Some(Key::Target(_)));
         let Some(candidate) = self.end_attempt(key) else { return false };
-        let is_urgent = has_few_targets && matches!(key, Key::Target(_)) && candidate.peer.is_some();
+        let is_quic = candidate.dial_target().is_some_and(|target| target.transport() == TransportKind::Quic);
+        let priority = match key {
+            Key::Target(_) if has_few_targets && candidate.peer.is_some() => Priority::Urgent,
+            Key::Peer(_) if is_quic => Priority::Speculative,
+            Key::Target(_) | Key::Peer(_) => Priority::Normal,
+        };
         let lasts = candidate.tried_since.is_some_and(|since| now >= since + REPORT_AFTER);
         let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
         let is_reportable = lasts && is_expected && candidate.reported.as_ref() != Some(&error);
@@ -288,7 +293,7 @@ impl Dialer {
         }
         candidate.error = Some(error);
         candidate.target_index = candidate.target_index.wrapping_add(1);
-        let (peer, retry) = (candidate.peer, now + candidate.backoff.next(is_urgent, now, entropy));
+        let (peer, retry) = (candidate.peer, now + candidate.backoff.next(priority, now, entropy));
         let rests = peer.is_some_and(|peer| self.connected.contains(&peer));
         self.waiting.set(key.clone(), Some(retry).filter(|_| !rests));
         is_reportable && !rests

@@ -10,7 +10,19 @@ const GROWTH: f64 = 1.5;
 const RECENT_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum backoff for a peer that has not been connected recently and is not expected soon.
 const LIMIT: Duration = Duration::from_secs(60);
+/// Maximum backoff for a speculative dial that has never succeeded.
+const SPECULATIVE_LIMIT: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How much depends on a dial.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Priority {
+    Urgent,
+    Normal,
+    /// The dial is for a gateway that was only discovered. Most spokes of a hub can never reach each other, and each
+    /// attempt sends some 20 kB over a link that may be metered.
+    Speculative,
+}
 
 /// The backoff state of one candidate.
 #[derive(Debug, Default)]
@@ -21,11 +33,12 @@ pub(super) struct Backoff {
 
 impl Backoff {
     /// Returns the delay after another failure. If the peer was connected recently, an urgent delay does not grow.
-    pub(super) fn next(&mut self, is_urgent: bool, now: Instant, entropy: &mut Entropy) -> Duration {
+    pub(super) fn next(&mut self, priority: Priority, now: Instant, entropy: &mut Entropy) -> Duration {
         let recent = self.succeeded.is_some_and(|then| now.saturating_duration_since(then) < DAY);
-        let limit = match (recent, is_urgent) {
-            (true, true) => FIRST,
-            (true, false) => RECENT_LIMIT,
+        let limit = match (recent, priority) {
+            (true, Priority::Urgent) => FIRST,
+            (true, _) => RECENT_LIMIT,
+            (false, Priority::Speculative) if self.succeeded.is_none() => SPECULATIVE_LIMIT,
             (false, _) => LIMIT,
         };
         let wait = self.last.map_or(FIRST, |last| last.mul_f64(GROWTH)).min(limit);

@@ -221,3 +221,15 @@ fn an_address_that_has_moved_to_another_router_is_dropped_and_the_next_is_tried(
     }
     assert_eq!(dialer.due(), None);
 }
+
+#[test]
+fn a_gateway_that_never_answers_is_dialled_hourly_unless_it_is_a_target() {
+    let start = origin();
+    let gateway: Target = "quic://192.0.2.1".parse().unwrap();
+    let mut dialer = Dialer::new(lower());
+    dialer.learn(higher(), std::slice::from_ref(&gateway), false, &mut entropy(), start);
+    assert!((2700..=3600).contains(&waits(&mut dialer, 30, start)[29].as_secs()));
+    let mut dialer = Dialer::new(lower());
+    dialer.add_target(gateway, start);
+    assert!(waits(&mut dialer, 30, start)[29] <= 60 * SECOND);
+}

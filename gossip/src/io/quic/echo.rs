@@ -50,7 +50,10 @@ pub(super) async fn is_path_too_small(local: IpAddr, remote: SocketAddr) -> io::
         tokio::select! {
             _ = ticks.tick() => {
                 // A send error, such as `EMSGSIZE` from the local interface, counts as loss.
-                let _ = socket.send_to(&large, remote).await;
+                // The link may be metered, so a gateway that answers nothing gets only small requests.
+                if small_replies > 0 {
+                    let _ = socket.send_to(&large, remote).await;
+                }
                 let _ = socket.send_to(&small, remote).await;
             }
             received = socket.recv_from(&mut buffer) => match &buffer[..received?.0] {
