@@ -1,8 +1,8 @@
 //! Host prerequisites that Weft depends on but does not own: sysctls, routes, and capacity in the kernel's tables.
 //!
 //! Any program may change these prerequisites at any time. The router fixes those that affect only its own bridge, and
-//! enables IP forwarding once the user has asked for external connectivity. It reports any other unmet prerequisite as
-//! a [`Problem`], with a command that fixes it.
+//! enables forwarding on the NICs once the user has asked for external connectivity.
+//! It reports any other unmet prerequisite as a [`Problem`], with a command that fixes it.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +36,10 @@ pub struct Needs {
     /// Whether containers reach external networks through this host, over IPv4 and over IPv6.
     forwards: bool,
     forwards6: bool,
+    /// The interfaces that must forward IPv6 for VIPs.
+    forwarding6: BTreeSet<String>,
+    /// Whether machines use this host as their next hop to the subnets of other hosts.
+    is_next_hop: bool,
 }
 
 impl Needs {
@@ -48,6 +52,10 @@ impl Needs {
             addresses: links.addresses.clone(),
             answers_without_route: links.answers_without_route(),
             has_egress: links.has_egress,
+            forwarding6: rules.vips.forwarding6.clone(),
+            is_next_hop: !rules.subnets.own.is_empty()
+                && !rules.subnets.is_uniform
+                && rules.subnets.routes.keys().any(|subnet| !rules.subnets.own.contains_key(subnet)),
             forwards: rules.nat.publishes()
                 || rules.subnets.routes.keys().any(|subnet| subnet.addr().is_ipv4())
                 || rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
@@ -67,6 +75,8 @@ impl Needs {
             has_egress: false,
             forwards: false,
             forwards6: false,
+            forwarding6: BTreeSet::new(),
+            is_next_hop: false,
         }
     }
 

@@ -44,6 +44,7 @@
 //! | `native/` | native routing between the hosts of one subnet |
 //! | `nat/` | published ports (DNAT), and the conntrack entries that a change makes stale |
 //! | `vip/` | virtual IPs in the LAN, for ingress and egress |
+//! | `subnets/` | subnet routes, and IP forwarding for Weft alone |
 //! | `policy/` | enforcement of network policies, also on the secondary interfaces of containers |
 //! | `firewall/` | masquerade, anti-spoofing, the list of all nftables tables, and the diagnosis of other firewalls |
 //! | `host/` | host prerequisites: kernel support, sysctls, routes, and capacity in the kernel's tables |
@@ -75,7 +76,7 @@ pub use firewall::conntrack_limits::ConntrackLimits;
 pub use firewall::diagnosis::NeededTraffic;
 pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, SpoofCheck};
 pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
-pub use firewall::tables::{OwnTable, Stage, permits_tables, policy_table, tables};
+pub use firewall::tables::{OwnTable, Stage, permits_tables, policy_table, routing_tables, tables};
 pub use host::Needs;
 pub use host::io::{Inspector, Prerequisites};
 pub use host::support::Support;
@@ -97,8 +98,9 @@ pub use policy::io::InterfaceDiscovery;
 pub use policy::secondary::{BridgePort, GatewayBridge, SecondaryInterface, SecondaryInterfaces};
 pub use policy::{Enforcement, Grant, Marks, Member, Permits, VIP_EXEMPTION};
 pub use problem::{Component, Problems};
-pub use subnets::SubnetRoutes;
 pub use subnets::io::RouteKeeper;
+pub use subnets::routing::{HostRouting, Reach};
+pub use subnets::{NextHop, OwnSubnet, SubnetRoutes};
 pub use uplink::{Underlay, UplinkPort};
 pub use vip::io::{Listener, VipKeeper, VipSockets};
 pub use vxlan::filter::{Filter, Inbound};

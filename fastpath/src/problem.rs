@@ -36,10 +36,12 @@ pub enum Component {
     VipRules,
     /// The VIPs on the NICs, and the routes to their owners.
     VipAddresses,
-    /// The nftables rules for routed subnets.
+    /// The nftables rules for routed subnets, and the forwarding filter.
     SubnetRules,
     /// The routes to the hosts that announce subnets.
     SubnetRoutes,
+    /// The routes that keep packets for routed subnets in the overlay without nftables.
+    SubnetGuard,
     /// The removal of nftables tables that another version of Weft has left.
     UnknownTables,
     /// Our rules in the FORWARD chains of iptables.
@@ -77,7 +79,7 @@ impl Component {
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",
-            Self::Routes | Self::SubnetRules | Self::SubnetRoutes => "routes",
+            Self::Routes | Self::SubnetRules | Self::SubnetRoutes | Self::SubnetGuard => "routes",
             Self::Sockets => "sockets",
             Self::InnerMtu => "mtu",
         }

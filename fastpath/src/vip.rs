@@ -82,7 +82,7 @@ pub struct Egress {
 }
 
 /// The host that owns a VIP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VipOwner {
     /// This host.
     Here,

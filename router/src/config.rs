@@ -64,6 +64,8 @@ pub struct Config {
     pub trusted_subnets: Vec<IpNet>,
     /// The subnets whose machines may open connections to containers through this host.
     pub routed_subnets: Vec<IpNet>,
+    /// Whether connections from the overlay to these subnets are masqueraded.
+    pub route_masquerade: bool,
     /// The IPAM range; `None` disables IPAM.
     pub range: Option<Ipv4Net>,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for containers.
@@ -150,6 +152,7 @@ impl Config {
             ("secret", if self.has_secret() { "set" } else { "none" }.to_owned()),
             ("trusted_subnets", list(&self.trusted_subnets)),
             ("routed_subnets", list(&self.routed_subnets)),
+            ("route_masquerade", self.route_masquerade.to_string()),
             ("range", self.range.map_or_else(|| "none".to_owned(), |range| range.to_string())),
             ("ipv6_prefix", self.ipv6.map_or_else(|| "none".to_owned(), |ipv6| ipv6.prefix.to_string())),
             ("init", self.init.to_string()),

@@ -349,6 +349,12 @@ impl Containers {
         Some((port.host_veth.clone(), SpoofCheck { mac, addresses }))
     }
 
+    /// Whether containers get no external access through this host. Pods without `ipMasq` have it, with their own
+    /// addresses.
+    pub(crate) fn are_confined(&self) -> bool {
+        !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
+    }
+
     /// Sets whether the cluster requires a secret, which the masquerade rules depend on.
     pub(crate) fn set_encrypted(&mut self, is_encrypted: bool) {
         self.changes.any |= self.is_encrypted != is_encrypted;

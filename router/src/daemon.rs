@@ -560,6 +560,7 @@ impl Parts {
             reserved: settings::reserved_ports(config),
             limits: config.limits,
             routed_subnets: config.routed_subnets.clone(),
+            route_masquerade: config.route_masquerade,
             host_boot: host::boot_id(),
         };
         // In a large cluster, the dump and the saved records take most of the time of a start, so they overlap.

@@ -10,7 +10,7 @@ use weft_gossip::{ClusterEntry, EntryChange, PeerName};
 use crate::containers::entries::Reservation;
 use crate::peers::network::Network;
 use crate::policy::entries::AppliedPolicy;
-use crate::routes::entries::RouteApproval;
+use crate::routes::entries::{RouteApproval, RouteWithdrawal};
 use crate::vip::entries::{Egress, Published};
 pub(crate) use kinds::unreadable_cluster_entries;
 
@@ -30,6 +30,8 @@ pub fn name(entry: &ClusterEntry) -> String {
         format!("egress/{}/{}", name.escape_debug(), if is_ipv6 { "ipv6" } else { "ipv4" })
     } else if let Some((peer, (address, length))) = entry.id::<RouteApproval>() {
         format!("route/{address}/{length}/{peer}")
+    } else if let Some((peer, (address, length))) = entry.id::<RouteWithdrawal>() {
+        format!("withdrawn-route/{address}/{length}/{peer}")
     } else if let Some(address) = entry.id::<Reservation>() {
         format!("static-ip/{address}")
     } else {

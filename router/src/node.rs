@@ -370,9 +370,7 @@ impl Node {
             self.peers.network.forwarding.datapaths.handle_native(nic, now);
         }
         self.handle_other_interfaces(&status.others);
-        if let Some(nics) = &status.nics {
-            self.local.routes.follow_nics(nics, &mut self.peers.network, now);
-        }
+        self.local.routes.follow_reach(&status.reach, &mut self.peers.network, now);
         self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
         let links = status.links.take();
         for (call, answer) in self.updates.applied(status, || self.local.policies.resolved().caveats()) {
@@ -455,6 +453,9 @@ impl Node {
         self.send_update();
         self.outputs.extend(self.local.changed_dns_clients().map(Output::DnsClients));
         self.outputs.extend(self.local.policies.take_journal().into_iter().map(Output::SavePods));
+        if self.local.routes.take_unsaved() {
+            self.durability.change();
+        }
         if self.durability.poll_write(now) {
             self.peers.addresses.begin_saving();
             self.outputs.push_back(Output::Persist);
@@ -643,6 +644,7 @@ impl Node {
             self.local.containers.poll_timeout(),
             self.local.denials.poll_timeout(),
             self.local.vips.poll_timeout(),
+            self.local.routes.poll_timeout(),
             self.reporter.poll_timeout(&self.peers.network.mesh),
         ];
         parts.into_iter().flatten().min()

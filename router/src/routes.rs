@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!  records ──► announcements ──► admission ──► the nearest announcer of each subnet ──► `SubnetRoutes` ──► reconciler
-//!  approvals of the CA ──────────────┘                     ▲ datapaths, RTTs
+//!  approvals, withdrawals ───────────┘                     ▲ datapaths, RTTs, the known subnets
 //! ```
 
 mod admission;
 pub mod entries;
+mod known;
+mod problems;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,30 +16,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use weft_api::{Code, Installation, Problem};
-use weft_fastpath::vip::Nics;
-use weft_fastpath::{MacAddr, SecondaryInterface, SubnetRoutes};
+use weft_api::Installation;
+use weft_fastpath::{MacAddr, NextHop, OwnSubnet, Reach, SecondaryInterface, SubnetRoutes};
 use weft_gossip::{Mesh, PeerName, Record};
 
 use crate::config::Settings;
 use crate::peers::network::Network;
 use crate::vip::PlanContext;
 use admission::Objection;
-use entries::{RouteApproval, RoutedSubnet, id_of, subnet_of};
+use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, id_of, subnet_of};
+pub(crate) use known::Announcer;
+pub use known::SavedRoutes;
 
-/// How often the RTTs of announcers are compared again. A failure does not wait for that.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
-/// Traffic leaves a working announcer only for one whose RTT is lower by a third and by this much.
-const RTT_MARGIN: Duration = Duration::from_millis(5);
-/// The most refused announcements that `weft status` reports.
-const REPORT_LIMIT: usize = 10;
+/// How long a restarted router waits for the announcers that it used before, because a change ends connections.
+const START_GRACE: Duration = Duration::from_secs(5);
 
 /// How far away an announcer is. The nearest is the least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Distance {
     is_down: bool,
+    reach: Reach,
     is_remote: bool,
-    is_in_other_site: bool,
+    /// A lower RTT is no reason to leave an announcer, which has the state of masqueraded connections.
+    is_unused: bool,
     round_trip: Duration,
 }
 
@@ -49,26 +50,22 @@ impl Distance {
         let is_up = has_datapath && network.mesh.reaches(peer) || network.is_reached_by_kernel(peer);
         Self {
             is_down: is_remote && !is_up,
+            reach: Reach::Route,
             is_remote,
-            is_in_other_site: network.is_in_other_site(peer),
+            is_unused: true,
             round_trip: path.and_then(|path| path.round_trip()).unwrap_or(Duration::MAX),
         }
-    }
-
-    /// Returns the distance with the advantage of the announcer in use.
-    fn in_use(self) -> Self {
-        Self { round_trip: (self.round_trip / 3 * 2).saturating_sub(RTT_MARGIN), ..self }
     }
 }
 
 /// What the plan depends on about a peer, apart from its subnets and its RTT. Its containers do not matter.
 #[derive(PartialEq, Eq)]
 struct PeerInputs {
-    distance: Distance,
+    announcer: Announcer,
+    is_down: bool,
     is_gateway: bool,
     is_admin: bool,
     advertised: Vec<SocketAddr>,
-    underlay: Option<IpAddr>,
     bridge: BTreeSet<IpAddr>,
 }
 
@@ -76,11 +73,11 @@ impl PeerInputs {
     fn of(peer: PeerName, network: &Network) -> Option<Self> {
         let record = network.mesh.record(peer)?;
         Some(Self {
-            distance: Distance { round_trip: Duration::ZERO, ..Distance::to(peer, network) },
+            announcer: Announcer::of(record),
+            is_down: Distance::to(peer, network).is_down,
             is_gateway: record.gateway.is_some(),
             is_admin: network.mesh.is_admin(peer),
             advertised: record.addresses(),
-            underlay: network.forwarding.datapaths.peer(peer).and_then(|path| path.profile().address),
             bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
         })
     }
@@ -92,59 +89,81 @@ pub(crate) struct Routes {
     /// The subnets of each router that announces any, including this one.
     announced: BTreeMap<PeerName, BTreeMap<IpNet, RoutedSubnet>>,
     inputs: BTreeMap<PeerName, PeerInputs>,
-    /// The subnets of this host in which one of its NICs has had an address since the start.
-    on_link: BTreeSet<IpNet>,
-    /// The announcer in use for each subnet.
-    chosen: BTreeMap<IpNet, PeerName>,
+    /// The announcers that may be used for each subnet.
+    admitted: BTreeMap<IpNet, Vec<PeerName>>,
+    saved: SavedRoutes,
+    is_unsaved: bool,
     refused: Vec<(PeerName, IpNet, Objection)>,
     plan: SubnetRoutes,
     needs_plan: bool,
-    review_at: Instant,
+    starting_until: Option<Instant>,
 }
 
 impl Routes {
     /// Announces this host's subnets, and reads the saved records.
-    pub(crate) fn new(settings: Arc<Settings>, network: &mut Network, now: Instant) -> Self {
-        let entry = RoutedSubnet { is_cut_off: false };
-        let own = settings.kernel.routed_subnets.iter().map(|subnet| (id_of(*subnet), entry));
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        mut saved: SavedRoutes,
+        network: &mut Network,
+        now: Instant,
+    ) -> Self {
+        let own = &settings.kernel.routed_subnets;
+        saved.linked.retain(|subnet| own.contains(subnet));
+        let own = own.iter().map(|subnet| {
+            let reach = if saved.linked.contains(subnet) { Reach::Route } else { Reach::DefaultRoute };
+            (id_of(*subnet), announcement(reach, &settings))
+        });
         network.mesh.set_all(own, now);
         let all = network.mesh.records().map(|record| record.name).chain([settings.me]).collect();
         let mut routes = Self {
             settings,
             announced: BTreeMap::new(),
             inputs: BTreeMap::new(),
-            on_link: BTreeSet::new(),
-            chosen: BTreeMap::new(),
+            admitted: BTreeMap::new(),
+            starting_until: (!saved.known.is_empty()).then(|| now + START_GRACE),
+            saved,
+            is_unsaved: false,
             refused: Vec::new(),
             plan: SubnetRoutes::default(),
             needs_plan: true,
-            review_at: now,
         };
         routes.peers_changed(&all, network, now);
         routes
     }
 
-    /// Tells the peers which of this host's subnets it has lost its link to.
-    pub(crate) fn follow_nics(&mut self, nics: &Nics, network: &mut Network, now: Instant) {
-        for subnet in &self.settings.kernel.routed_subnets {
-            let mut links = nics
-                .all
-                .values()
-                .filter(|nic| nic.addresses.iter().any(|own| own.contains(subnet)))
-                .peekable();
-            self.on_link.extend(links.peek().map(|_| *subnet));
-            // A network manager removes the addresses of a NIC without carrier.
-            let is_cut_off = self.on_link.contains(subnet) && !links.any(|nic| nic.has_carrier);
-            network.mesh.set(&id_of(*subnet), Some(&RoutedSubnet { is_cut_off }), now);
+    /// Tells the peers how this host reaches its subnets.
+    pub(crate) fn follow_reach(&mut self, all: &BTreeMap<IpNet, Reach>, network: &mut Network, now: Instant) {
+        for (subnet, reach) in all {
+            if *reach == Reach::Route && self.saved.linked.insert(*subnet) {
+                self.is_unsaved = true;
+                self.needs_plan = true;
+            }
+            network.mesh.set(&id_of(*subnet), Some(&announcement(*reach, &self.settings)), now);
         }
-        self.peers_changed(&[self.settings.me].into(), network, now);
+        if !all.is_empty() {
+            self.peers_changed(&[self.settings.me].into(), network, now);
+        }
     }
 
-    fn is_cut_off(&self, peer: PeerName, subnet: &IpNet) -> bool {
-        self.announced.get(&peer).and_then(|subnets| subnets.get(subnet)).is_some_and(|one| one.is_cut_off)
+    /// Returns how a router reaches a subnet; `None` if it does not announce it.
+    fn reach(&self, peer: PeerName, subnet: &IpNet) -> Option<Reach> {
+        Some(self.announced.get(&peer)?.get(subnet)?.reach)
     }
 
-    /// Reads the records of the `changed` routers. Every reconcile pass calls this, so the review needs no timer.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.starting_until
+    }
+
+    pub(crate) fn saved(&self) -> &SavedRoutes {
+        &self.saved
+    }
+
+    /// Returns whether [`Self::saved`] has changed since the last call.
+    pub(crate) fn take_unsaved(&mut self) -> bool {
+        std::mem::take(&mut self.is_unsaved)
+    }
+
+    /// Reads the records of the `changed` routers. Every reconcile pass calls this.
     pub(crate) fn peers_changed(&mut self, changed: &BTreeSet<PeerName>, network: &Network, now: Instant) {
         for peer in changed {
             let entries = network.mesh.record_entries(*peer).filter(|_| !network.is_other_cluster(*peer));
@@ -160,10 +179,7 @@ impl Routes {
             }
         }
         self.follow_peers(changed, network);
-        if self.review_at <= now {
-            self.review_at = now + REVIEW_INTERVAL;
-            self.needs_plan = true;
-        }
+        self.needs_plan |= self.starting_until.take_if(|end| *end <= now).is_some();
     }
 
     /// Asks for a new plan, which visits every host, if the `changed` routers differ in a way that matters to it.
@@ -184,9 +200,9 @@ impl Routes {
         &self.plan
     }
 
-    /// Whether this host is the announcer of a subnet.
+    /// Whether other hosts may send the packets for a subnet here.
     pub(crate) fn is_announcer(&self) -> bool {
-        self.plan.routes.values().any(Option::is_none)
+        self.plan.own.values().any(|own| own.is_admitted)
     }
 
     /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
@@ -198,60 +214,89 @@ impl Routes {
         let ranges: Vec<_> =
             self.settings.range.iter().chain(&context.containers.host().exposed).copied().collect();
         let ranges = IpNet::aggregate(&self.settings.with_ipv6(&ranges).iter().map(IpNet::trunc).collect());
-        let admitted = self.admit(&ranges, network);
-        let announcers: BTreeSet<PeerName> = admitted.values().flatten().copied().collect();
+        let withdrawals = network.mesh.cluster_entries().readable::<RouteWithdrawal>();
+        let withdrawn = withdrawals.filter_map(|((peer, id), _)| Some((peer, subnet_of(id)?))).collect();
+        self.admit(&ranges, &withdrawn, &network.mesh);
+        self.forget(&ranges, &withdrawn, &network.mesh);
+        let announcers: BTreeSet<PeerName> = self.admitted.values().flatten().copied().collect();
         let mut hops: BTreeMap<_, _> = announcers
             .into_iter()
             .map(|peer| (peer, self.bridge_addresses(peer, &ranges, context)))
             .collect();
-        self.choose(&admitted, &hops, network);
+        self.choose(&hops, network);
 
-        let used: BTreeSet<PeerName> = self.chosen.values().copied().collect();
-        hops.remove(&self.settings.me);
-        let is_up = |peer: &PeerName| !hops[peer].is_empty() && !Distance::to(*peer, network).is_down;
+        let used = self.saved.known.values().map(|announcer| announcer.peer).collect();
+        hops.retain(|peer, addresses| *peer != self.settings.me && !addresses.is_empty());
+        let is_up = |peer: &PeerName| {
+            let has_link = self.announced[peer].values().any(|entry| entry.reach != Reach::CutOff);
+            has_link && !Distance::to(*peer, network).is_down
+        };
         let is_gateway = |peer| network.mesh.record(peer).is_some_and(|record| record.gateway.is_some());
         let kept = next_hops(used, hops.keys().copied().filter(is_up).collect(), is_gateway);
         hops.retain(|peer, _| kept.contains(peer));
-        let plan =
-            if self.chosen.is_empty() { SubnetRoutes::default() } else { self.kernel(hops, ranges, context) };
+        let is_idle = self.saved.known.is_empty() && self.settings.kernel.routed_subnets.is_empty();
+        let plan = if is_idle { SubnetRoutes::default() } else { self.kernel(hops, ranges, context) };
         std::mem::replace(&mut self.plan, plan) != self.plan
     }
 
-    /// Returns the announcers that may be used for each subnet, and notes why the others may not.
-    fn admit(&mut self, ranges: &[IpNet], network: &Network) -> BTreeMap<IpNet, Vec<PeerName>> {
-        let mesh = &network.mesh;
+    /// Finds the announcers that may be used for each subnet, and notes why the others may not.
+    fn admit(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
         let approvals: BTreeSet<_> =
             mesh.cluster_entries().readable::<RouteApproval>().map(|(id, _)| id).collect();
-        let has_other_sites = self.announced.keys().any(|peer| network.is_in_other_site(*peer));
-        let neighbours = if has_other_sites { site_addresses(mesh) } else { Vec::new() };
-        let mut admitted = BTreeMap::<IpNet, Vec<PeerName>>::new();
         let before: BTreeMap<_, _> =
             self.refused.drain(..).map(|(peer, subnet, objection)| ((peer, subnet), objection)).collect();
+        self.admitted.clear();
         for (peer, subnets) in &self.announced {
-            // A LAN usually holds hosts of its own site. The kernel exempts their addresses from the route.
-            let neighbours = if network.is_in_other_site(*peer) { &neighbours[..] } else { &[] };
-            for (index, (subnet, entry)) in subnets.iter().enumerate() {
-                let is_approved = mesh.is_admin(*peer) || approvals.contains(&(*peer, id_of(*subnet)));
-                match admission::check(*subnet, ranges, neighbours) {
-                    Err(objection) => self.refused.push((*peer, *subnet, objection)),
-                    Ok(()) if index >= admission::LIMIT => {
-                        self.refused.push((*peer, *subnet, Objection::TooMany))
+            let is_admin = mesh.is_admin(*peer);
+            for (index, subnet) in subnets.keys().enumerate() {
+                let objection = match admission::check(*subnet, ranges) {
+                    Err(objection) => objection,
+                    Ok(()) if index >= admission::LIMIT => Objection::TooMany,
+                    Ok(()) if withdrawn.contains(&(*peer, *subnet)) => Objection::Withdrawn,
+                    Ok(()) if !is_admin && !approvals.contains(&(*peer, id_of(*subnet))) => {
+                        Objection::Unapproved
                     }
-                    Ok(()) if !is_approved => self.refused.push((*peer, *subnet, Objection::Unapproved)),
                     Ok(()) => {
-                        // It remains the last resort.
-                        self.refused.extend(entry.is_cut_off.then_some((*peer, *subnet, Objection::CutOff)));
-                        admitted.entry(*subnet).or_default().push(*peer);
+                        self.admitted.entry(*subnet).or_default().push(*peer);
+                        continue;
                     }
+                };
+                if before.get(&(*peer, *subnet)) != Some(&objection) {
+                    tracing::debug!(%subnet, %peer, ?objection, "route refused");
                 }
+                self.refused.push((*peer, *subnet, objection));
             }
         }
-        for (peer, subnet, objection) in &self.refused {
-            if before.get(&(*peer, *subnet)) != Some(objection) {
-                tracing::debug!(%subnet, %peer, ?objection, "route refused");
+    }
+
+    /// Forgets the subnets that their announcer or an admin has withdrawn. A host that is gone has withdrawn nothing.
+    fn forget(&mut self, ranges: &[IpNet], withdrawn: &BTreeSet<(PeerName, IpNet)>, mesh: &Mesh) {
+        for (subnet, last) in std::mem::take(&mut self.saved.known) {
+            let has_restarted = last.peer == self.settings.me
+                || mesh.record(last.peer).is_some_and(|record| record.incarnation.0 > last.incarnation);
+            let is_withdrawn = withdrawn.contains(&(last.peer, subnet))
+                || has_restarted && self.reach(last.peer, &subnet).is_none()
+                || admission::check(subnet, ranges).is_err();
+            // A successor in the same site goes before any other site.
+            if is_withdrawn && !self.announcers(&subnet, mesh).any(|record| record.site == last.site) {
+                tracing::info!(%subnet, peer = %last.peer, "route withdrawn");
+                self.is_unsaved = true;
+            } else {
+                self.saved.known.insert(subnet, last);
             }
         }
-        admitted
+    }
+
+    fn announcers<'a>(
+        &'a self,
+        subnet: &IpNet,
+        mesh: &'a Mesh,
+    ) -> impl Iterator<Item = &'a Record> + use<'a> {
+        self.admitted.get(subnet).into_iter().flatten().filter_map(|peer| record_of(*peer, mesh))
+    }
+
+    fn is_admitted(&self, peer: PeerName, subnet: &IpNet) -> bool {
+        self.admitted.get(subnet).is_some_and(|peers| peers.contains(&peer))
     }
 
     /// Returns a peer's first usable bridge address of each IP version.
@@ -267,34 +312,47 @@ impl Routes {
         addresses
     }
 
-    /// Selects the nearest announcer of each subnet. If all are down, the route stays, so that the packets do not leave
-    /// by the default route.
-    fn choose(
-        &mut self,
-        admitted: &BTreeMap<IpNet, Vec<PeerName>>,
-        hops: &BTreeMap<PeerName, Vec<IpAddr>>,
-        network: &Network,
-    ) {
-        let before = std::mem::take(&mut self.chosen);
-        for (subnet, peers) in admitted {
-            let has_hop = |peer: &PeerName| {
-                let mut addresses = hops.get(peer).into_iter().flatten();
-                *peer == self.settings.me
-                    || addresses.any(|address| address.is_ipv4() == subnet.addr().is_ipv4())
+    /// Selects the nearest announcer of each subnet. Equal prefixes in two sites are two networks, so a subnet stays
+    /// with its site, unless this site announces it.
+    fn choose(&mut self, hops: &BTreeMap<PeerName, Vec<IpAddr>>, network: &Network) {
+        let mesh = &network.mesh;
+        for subnet in self.admitted.keys() {
+            let last = self.saved.known.get(subnet);
+            let is_used = |record: &Record| last.is_some_and(|last| last.peer == record.name);
+            let is_in_this_site = |record: &Record| record.site == mesh.own_record().site;
+            let is_eligible = |record: &&Record| {
+                is_in_this_site(record) || is_used(record) || last.is_none_or(|last| last.site == record.site)
             };
-            let distance = |peer: &PeerName| {
-                let mut distance = Distance::to(*peer, network);
-                distance.is_down |= self.is_cut_off(*peer, subnet);
-                if before.get(subnet) == Some(peer) { distance.in_use() } else { distance }
+            let rank = |record: &&Record| {
+                let mut distance = Distance::to(record.name, network);
+                distance.is_unused = !is_used(record);
+                distance.is_down &= distance.is_unused || self.starting_until.is_none();
+                distance.is_down |= self.next_hop(record.name, subnet, hops) == NextHop::Nowhere;
+                distance.reach = self.reach(record.name, subnet).unwrap_or(Reach::CutOff);
+                (!is_in_this_site(record), distance)
             };
-            let Some(peer) = peers.iter().copied().filter(has_hop).min_by_key(distance) else { continue };
-            if before.get(subnet) != Some(&peer) {
-                tracing::info!(%subnet, %peer, nickname = network.nickname(peer), "subnet routed through a host");
+            let Some(record) = self.announcers(subnet, mesh).filter(is_eligible).min_by_key(rank) else {
+                continue;
+            };
+            if !is_used(record) {
+                tracing::info!(%subnet, peer = %record.name, nickname = record.nickname, "subnet routed through a host");
             }
-            self.chosen.insert(*subnet, peer);
+            let announcer = Announcer::of(record);
+            self.is_unsaved |= last != Some(&announcer);
+            self.saved.known.insert(*subnet, announcer);
         }
-        for (subnet, peer) in before.iter().filter(|(subnet, _)| !self.chosen.contains_key(subnet)) {
-            tracing::debug!(%subnet, %peer, "route withdrawn");
+    }
+
+    fn next_hop(&self, peer: PeerName, subnet: &IpNet, hops: &BTreeMap<PeerName, Vec<IpAddr>>) -> NextHop {
+        let mut addresses = hops.get(&peer).into_iter().flatten();
+        if !self.is_admitted(peer, subnet) {
+            NextHop::Nowhere
+        } else if peer == self.settings.me {
+            NextHop::Here
+        } else if addresses.any(|address| address.is_ipv4() == subnet.addr().is_ipv4()) {
+            NextHop::Announcer(bridge_mac(peer))
+        } else {
+            NextHop::Nowhere
         }
     }
 
@@ -305,23 +363,33 @@ impl Routes {
         context: &PlanContext<'_>,
     ) -> SubnetRoutes {
         let PlanContext { network, containers, others, .. } = context;
-        let via = |peer: &PeerName| (*peer != self.settings.me).then(|| bridge_mac(*peer));
-        let paths =
-            network.mesh.records().filter_map(|record| network.forwarding.datapaths.peer(record.name));
-        let peers = paths.filter_map(|path| path.profile().address).chain(site_addresses(&network.mesh));
+        let mesh = &network.mesh;
+        let me = self.settings.me;
+        let known = &self.saved.known;
+        let own = &self.settings.kernel.routed_subnets;
+        let state = |subnet| OwnSubnet {
+            is_admitted: self.is_admitted(me, subnet),
+            had_route: self.saved.linked.contains(subnet),
+        };
+        let far: Vec<IpNet> = known
+            .iter()
+            .filter(|(_, last)| last.site != mesh.own_record().site)
+            .map(|(subnet, _)| *subnet)
+            .collect();
         let mut plan = SubnetRoutes {
-            routes: self.chosen.iter().map(|(subnet, peer)| (*subnet, via(peer))).collect(),
+            routes: known
+                .iter()
+                .map(|(subnet, last)| (*subnet, self.next_hop(last.peer, subnet, &hops)))
+                .collect(),
+            own: own.iter().map(|subnet| (*subnet, state(subnet))).collect(),
             announcers: hops.into_iter().map(|(peer, addresses)| (bridge_mac(peer), addresses)).collect(),
             ranges,
-            peers: peers
-                .filter(|address| self.chosen.keys().any(|subnet| subnet.contains(address)))
-                .collect(),
-            // Pods without `ipMasq` reach external networks with their own addresses.
-            is_confined: !containers.host().outward && containers.iter().all(|one| one.pod.is_none()),
-            // Every node announces the same subnets, so a reply could arrive at a node that has not seen the request.
-            // kube-proxy would drop it there as invalid.
-            masquerades_own: containers.host().outward
-                && matches!(self.settings.host.installation, Installation::DaemonSet { .. }),
+            // A member could claim any address, and so take it out of the overlay.
+            neighbours: site_addresses(mesh, &far, |peer| peer == me || mesh.is_admin(peer)),
+            peers: site_addresses(mesh, own, |_| !self.settings.kernel.route_masquerade),
+            is_confined: containers.are_confined(),
+            masquerades: self.settings.kernel.route_masquerade,
+            is_uniform: is_uniform(&self.settings),
             ..SubnetRoutes::default()
         };
         for container in containers.connected() {
@@ -342,54 +410,65 @@ impl Routes {
     }
 
     /// Returns the routes in use, for `weft status`.
-    pub(crate) fn list(&self, network: &Network) -> Vec<weft_api::Route> {
-        let route = |(subnet, peer): (&IpNet, &PeerName)| weft_api::Route {
-            subnet: *subnet,
-            host: network.nickname(*peer),
-        };
-        self.chosen.iter().map(route).collect()
+    pub(crate) fn list(&self) -> Vec<weft_api::Route> {
+        let in_use = self
+            .saved
+            .known
+            .iter()
+            .filter(|(subnet, _)| self.plan.routes.get(subnet) != Some(&NextHop::Nowhere));
+        in_use
+            .map(|(subnet, used)| weft_api::Route { subnet: *subnet, host: used.nickname.clone() })
+            .collect()
     }
 
-    /// Reports the announcements that this router does not follow, its own first.
-    pub(crate) fn problems(&self, network: &Network) -> Vec<Problem> {
-        let mut refused = Vec::from_iter(&self.refused);
-        refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
-        let problems = refused.into_iter().take(REPORT_LIMIT).map(|(peer, subnet, objection)| {
-            let name = network.nickname(*peer);
-            let setting = match *peer == self.settings.me {
-                true => self.settings.host.setting("routed-subnets"),
-                false => "the setting `routed-subnets`".to_owned(),
-            };
-            let remedy = match objection {
-                Objection::Unapproved => {
-                    format!("if {name} should get the traffic for this subnet, run `weft route {subnet} {peer}` on an admin")
-                }
-                Objection::CutOff => {
-                    format!("check the cable and the address of that NIC on {name}; if the subnet has moved, restart its router")
-                }
-                Objection::OtherVersion => {
-                    format!("give containers such addresses, or remove the subnet from {setting} on {name}")
-                }
-                Objection::TooWide | Objection::Special(_) | Objection::Range(_) | Objection::Neighbour(_) | Objection::TooMany => {
-                    format!("list only the subnets of the machines themselves in {setting} on {name}")
-                }
-            };
-            let text = format!("{subnet} is not routed through {name}: {objection}");
-            Problem::warning(Code::RouteRefused, subnet, text, remedy)
-        });
-        problems.collect()
+    /// Returns the announcers of the longest subnet that covers an address.
+    pub(crate) fn announcers_for(&self, address: IpAddr) -> &[PeerName] {
+        self.admitted.iter().rfind(|(subnet, _)| subnet.contains(&address)).map_or(&[], |(_, peers)| peers)
     }
+
+    /// Returns the announcer that had this nickname, if there is exactly one, and no host has the nickname now.
+    pub(crate) fn former_announcer(&self, nickname: &str, network: &Network) -> Option<PeerName> {
+        let mesh = &network.mesh;
+        let is_taken = mesh.records().chain([mesh.own_record()]).any(|record| record.nickname == nickname);
+        let mut peers =
+            self.saved.known.values().filter(|last| last.nickname == nickname).map(|last| last.peer);
+        let first = peers.next()?;
+        (!is_taken && peers.all(|peer| peer == first)).then_some(first)
+    }
+}
+
+/// Whether all hosts have the same settings.
+fn is_uniform(settings: &Settings) -> bool {
+    matches!(settings.host.installation, Installation::DaemonSet { .. })
+}
+
+/// Returns the entry for a subnet of this host. If all hosts announce it, none yields for having only a default route.
+fn announcement(reach: Reach, settings: &Settings) -> RoutedSubnet {
+    let is_as_good = reach == Reach::DefaultRoute && is_uniform(settings);
+    RoutedSubnet { reach: if is_as_good { Reach::Route } else { reach } }
+}
+
+fn record_of(peer: PeerName, mesh: &Mesh) -> Option<&Record> {
+    if peer == mesh.name() { Some(mesh.own_record()) } else { mesh.record(peer) }
 }
 
 fn bridge_mac(peer: PeerName) -> MacAddr {
     MacAddr::from_peer(peer.as_u64())
 }
 
-/// Returns the underlay addresses of the hosts of this site, including this one.
-fn site_addresses(mesh: &Mesh) -> Vec<IpAddr> {
+/// Returns the underlay addresses in `subnets` of the `chosen` hosts of this site, which may include this one.
+fn site_addresses(mesh: &Mesh, subnets: &[IpNet], chosen: impl Fn(PeerName) -> bool) -> BTreeSet<IpAddr> {
     let own = mesh.own_record();
-    let records = mesh.records().filter(|record| record.site == own.site).chain([own]);
-    records.flat_map(Record::addresses).map(|address: SocketAddr| address.ip()).collect()
+    let mut found = BTreeSet::new();
+    for record in mesh.records().filter(|record| record.site == own.site).chain([own]) {
+        let addresses = record.addresses().into_iter().map(|address| address.ip());
+        found.extend(
+            addresses.filter(|address| {
+                subnets.iter().any(|subnet| subnet.contains(address)) && chosen(record.name)
+            }),
+        );
+    }
+    found
 }
 
 /// Returns the announcers that packets may be sent to: those in use, and for replies as many `others` as the kernel can

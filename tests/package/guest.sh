@@ -32,7 +32,7 @@ container() {
   ip netns add c1
   weft attach /run/netns/c1
 }
-exposed() { weft expose && [ "$(sysctl -n net.ipv4.ip_forward)" = 1 ]; }
+exposed() { weft expose && [ "$(sysctl -n net.ipv4.conf.weft.forwarding)" = 1 ]; }
 has_legacy_rule() { iptables-legacy -S FORWARD | grep weft; }
 legacy() { iptables-legacy -P FORWARD DROP && within 90 has_legacy_rule && iptables-legacy -P FORWARD ACCEPT; }
 reached() { ip netns exec c1 ping -c 1 -W 1 "$other"; }
@@ -153,7 +153,6 @@ purged() {
   apt autoremove --purge
   ip netns delete c1
   rmdir /run/netns 2>/dev/null || umount /run/netns
-  sysctl -qw net.ipv4.ip_forward=0 # `weft expose` has enabled it, and a reset leaves it on
   host >/tmp/after
   diff /tmp/before /tmp/after
 }

@@ -40,6 +40,11 @@ impl Hook {
         self.chain("nat", priority, rules)
     }
 
+    /// Returns a chain after which the kernel routes a changed packet again. Only the output hook can have one.
+    pub fn route(self, priority: i32, rules: Vec<Rule>) -> Chain {
+        self.chain("route", priority, rules)
+    }
+
     fn chain(self, kind: &str, priority: i32, rules: Vec<Rule>) -> Chain {
         let base = Base { kind: kind.to_owned(), hook: self as u32, device: None, priority, accepts: true };
         Chain { base: Some(base), rules }

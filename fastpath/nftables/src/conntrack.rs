@@ -4,7 +4,7 @@
 //! traffic keeps it alive. A rule change therefore affects an existing connection only once the entry is deleted.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use crate::builder::{Hook, IpVersion};
 use crate::decode::{self, address};
@@ -40,6 +40,8 @@ pub struct Flow {
     pub destination: SocketAddr,
     /// The source of the reply tuple. It differs from `destination` after DNAT.
     pub server: SocketAddr,
+    /// The destination of the reply tuple. It differs from the address of `client` after SNAT.
+    pub source: IpAddr,
 }
 
 impl Flow {
@@ -50,6 +52,7 @@ impl Flow {
             client: end(original, SOURCE)?,
             destination: end(original, DESTINATION)?,
             server: end(reply, SOURCE)?,
+            source: end(reply, DESTINATION)?.ip(),
         })
     }
 }

@@ -36,6 +36,10 @@ pub struct NeededTraffic {
     pub netfilter: bool,
     /// Whether a container publishes a port for other hosts.
     pub published: bool,
+    /// Whether containers reach only routed subnets through this host.
+    pub is_confined: bool,
+    /// The subnets that the host announces.
+    pub subnets: Vec<IpNet>,
     /// The TCP port of the mesh, and the address of one peer that uses it.
     pub mesh: Option<(u16, IpAddr)>,
     /// The UDP port of sleeve, and the address of one peer that uses it.
@@ -52,6 +56,7 @@ enum Purpose {
     Host,
     External,
     Published,
+    Subnets,
     Routers,
 }
 
@@ -63,6 +68,7 @@ impl Purpose {
             Self::Host => "between this host and containers",
             Self::External => "between containers and external networks",
             Self::Published => "to published ports",
+            Self::Subnets => "from routed subnets",
             Self::Routers => "between routers",
         }
     }
@@ -118,10 +124,11 @@ impl Blocked {
         let message = format!("{chain} drops packets {}", words.join(", and "));
         let text =
             "unless you block them on purpose, allow them, also in that firewall's saved rules".to_owned();
-        // Two kinds of blocked traffic are only warnings. Traffic between routers has fallback paths, and total
-        // failure is reported separately. Published ports may have been blocked on purpose.
-        let is_minor =
-            purposes.iter().all(|purpose| matches!(purpose, Purpose::Routers | Purpose::Published));
+        // Three kinds of blocked traffic are only warnings. Traffic between routers has fallback paths, and total
+        // failure is reported separately. Published ports and subnets may have been blocked on purpose.
+        let is_minor = purposes
+            .iter()
+            .all(|purpose| matches!(purpose, Purpose::Routers | Purpose::Published | Purpose::Subnets));
         let severity = if is_minor { Severity::Warning } else { Severity::Error };
         Problem { severity, ..Problem::error(Code::FirewallDrops, chain, message, Remedy { text, commands }) }
     }

@@ -8,6 +8,7 @@ mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use weft_nftables::{
     Connection, Element, Key, Ownership, Session, Table, TableChange, TableId, TableList, TableState,
@@ -26,6 +27,8 @@ use crate::nat::Protocol;
 use crate::native;
 use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
+use crate::subnets::io::forwarding;
+use crate::subnets::routing::HostRouting;
 use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
@@ -43,6 +46,8 @@ pub struct Firewall {
     /// The last drop counters of each table, by its position in `connections`.
     readings: BTreeMap<usize, Reading>,
     conntrack_limits: Option<ConntrackLimits>,
+    /// What the host routes by itself, as last read.
+    pub routing: Arc<HostRouting>,
     /// Our rules in the host's FORWARD chains.
     pub forward: ForwardChains,
     /// Deletes stale conntrack entries.
@@ -65,6 +70,7 @@ impl Firewall {
             all_tables: TableList::open(),
             readings: BTreeMap::new(),
             conntrack_limits: None,
+            routing: Arc::new(HostRouting { opened: forwarding::tagged(), ..HostRouting::default() }),
             conntrack: ConntrackCleaner::open(),
             forward: ForwardChains::open(bridge),
         }
@@ -144,7 +150,8 @@ impl Firewall {
     }
 
     /// Keeps other processes from changing or removing the filtering tables, if `enforcement` asks for that and the
-    /// kernel is Linux 6.9 or later. Ties the tables that need the router to its process. Does neither while the host's
+    /// kernel is Linux 6.9 or later. Subnet routes ask for it by themselves.
+    /// Ties the tables that need the router to its process. Does neither while the host's
     /// saved ruleset has our tables, because it would not load. Call it after [`Self::converge`].
     ///
     /// # Errors
@@ -153,13 +160,17 @@ impl Firewall {
         let mut result = Ok(());
         let release = self.release.filter(|_| self.saved.copies.is_empty());
         let can_own = release.is_some_and(Release::has_table_owners);
-        let protects = enforcement.is_protected() && release.is_some_and(Release::has_persistent_tables);
+        let can_protect = release.is_some_and(Release::has_persistent_tables);
         for (component, connection) in &mut self.connections {
             let filters =
                 matches!(component, Component::SourceFilter | Component::Policies | Component::PortRules);
+            let is_wanted = match *component == Component::SubnetRules {
+                true => enforcement.is_protected() || self.routing.has_subnets,
+                false => enforcement.is_protected() && filters,
+            };
             let ownership = if can_own && ends_with_router(connection.table_id(), &self.bridge) {
                 Ownership::Transient
-            } else if protects && filters {
+            } else if can_protect && is_wanted {
                 Ownership::Persistent
             } else {
                 Ownership::Shared
@@ -234,6 +245,9 @@ impl Firewall {
         if was_untracked && has_rules && matches!(changes, [TableChange::Create { .. }]) {
             self.conntrack.policies_began_tracking();
         }
+        if table.component == Component::SubnetRules && matches!(changes, [TableChange::Create { .. }]) {
+            self.conntrack.subnet_rules_created();
+        }
         if table.component == Component::HostPorts {
             self.conntrack.table_changed(changes);
         }
@@ -262,8 +276,9 @@ impl Firewall {
     /// Returns the planning function for a table. If this host does not need the table, the function plans its removal.
     fn planner<'a>(&self, table: &'a OwnTable<'a>) -> impl Fn(Option<&Table>) -> Vec<TableChange> + use<'a> {
         let is_needed = !table.only_beside_nat || self.conntrack.others_translate(&table.id.name);
+        let routing = Arc::clone(&self.routing);
         move |found| {
-            if is_needed { (table.plan)(found) } else { Table::plan(None, found, table.id.what) }
+            if is_needed { (table.plan)(found, &routing) } else { Table::plan(None, found, table.id.what) }
         }
     }
 

@@ -17,12 +17,14 @@ use crate::names::BridgeName;
 use crate::nat;
 use crate::policy::{self, Enforcement, Grant, gateway, permits, secondary};
 use crate::problem::Component;
-use crate::subnets;
+use crate::subnets::routing::HostRouting;
+use crate::subnets::rules::SubnetRules;
+use crate::subnets::{self, forwarding};
 use crate::vip::{egress, ingress};
 use crate::vxlan::filter::{self, Filter};
 
 /// A function that takes the table found in the kernel, if any, and returns the changes that produce the desired table.
-type Planner<'a> = Box<dyn Fn(Option<&Table>) -> Vec<TableChange> + Send + 'a>;
+type Planner<'a> = Box<dyn Fn(Option<&Table>, &HostRouting) -> Vec<TableChange> + Send + 'a>;
 
 /// When the reconciler writes a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +67,7 @@ pub fn tables<'a>(
         policy_table(bridge, enforcement),
         table(Component::Policies, policy::frames_table_id(bridge), |found| enforcement.plan_frames(found)),
     ];
+    all.extend(routing_tables(bridge, rules));
     all.extend(tables_of_host_rules(bridge, filter, rules, conntrack_limits));
     let needs_permits = enforcement.permits().is_some_and(|permits| permits.gateway.is_some());
     all.push(table(Component::PortRules, host_rules::gateway::table_id(bridge), move |found| {
@@ -97,6 +100,17 @@ pub fn permits_tables<'a>(
         table(Component::Policies, permits::table_id(bridge), ports),
     ];
     tables.map(|table| OwnTable { stage: Stage::Permits, ..table })
+}
+
+/// Returns the tables that depend on the [`HostRouting`]: the forwarding filter, and the subnet routes.
+pub fn routing_tables<'a>(bridge: &'a BridgeName, rules: &'a HostRules) -> [OwnTable<'a>; 2] {
+    let HostRules { subnets, vips, nat, .. } = rules;
+    let filter: Planner<'a> = Box::new(|found, host| forwarding::plan(subnets, host, bridge, found));
+    let routes: Planner<'a> =
+        Box::new(|found, host| SubnetRules { subnets, vips, ports: &nat.reserved, host, bridge }.plan(found));
+    [(forwarding::table_id(bridge), filter), (subnets::rules::table_id(bridge), routes)].map(|(id, plan)| {
+        OwnTable { component: Component::SubnetRules, id, stage: Stage::Alone, plan, only_beside_nat: false }
+    })
 }
 
 /// Lists the tables that are derived from the [`HostRules`]: NAT, VIPs, port rules and conntrack limits.
@@ -134,9 +148,6 @@ fn tables_of_host_rules<'a>(
         table(Component::VipRules, egress::table_id(bridge), |found| {
             egress::plan(&rules.vips, bridge, found)
         }),
-        table(Component::SubnetRules, subnets::table_id(bridge), |found| {
-            rules.subnets.plan(&rules.vips, bridge, found)
-        }),
         table(Component::PortRules, host_rules::ports_table_id(bridge), |found| {
             rules.plan_ports(bridge, found)
         }),
@@ -158,5 +169,5 @@ fn table<'a>(
         Component::Policies | Component::Translation | Component::HostPorts | Component::VipRules
     );
     let stage = if is_policy_or_nat { Stage::Together } else { Stage::Alone };
-    OwnTable { component, id, stage, plan: Box::new(plan), only_beside_nat: false }
+    OwnTable { component, id, stage, plan: Box::new(move |found, _| plan(found)), only_beside_nat: false }
 }

@@ -5,7 +5,9 @@ mod affecting;
 mod inspector;
 mod neighbours;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
@@ -21,6 +23,8 @@ use crate::io::netlink::{Kernel, all};
 use crate::io::{routes, settings, sys};
 use crate::link::io::{apply, observe};
 use crate::names::BridgeName;
+use crate::subnets::forwarding::Forwarding;
+use crate::subnets::routing::HostRouting;
 use affecting::affecting;
 
 pub use inspector::Inspector;
@@ -117,6 +121,42 @@ impl Prerequisites {
             }
         }
         Ok(problems)
+    }
+
+    /// Updates the interfaces that forward for Weft alone. Returns whether they have changed. Write the
+    /// [`routing_tables`](crate::routing_tables) then, before [`Self::enable_forwarding`].
+    pub async fn plan_forwarding(&mut self, needs: &Needs, host: &mut Arc<HostRouting>) -> bool {
+        self.nics.is_router = settings::is_router(false);
+        self.nics.is_router6 = settings::is_router(true);
+        self.nics.filtered.clear();
+        let four = self.nics.addressed.union(&self.nics.outward).filter(|_| needs.forwards);
+        let wanted = four.map(|name| (name, false)).chain(needs.forwarding6.iter().map(|name| (name, true)));
+        let wanted: BTreeSet<_> =
+            wanted.map(|(name, is_ipv6)| Forwarding { interface: name.clone(), is_ipv6 }).collect();
+        let mut opened = BTreeSet::new();
+        for nic in wanted.union(&host.opened) {
+            let is_router = if nic.is_ipv6 { self.nics.is_router6 } else { self.nics.is_router };
+            if !is_router && (nic.is_tagged() || wanted.contains(nic) && nic.is_off()) {
+                opened.insert(nic.clone());
+            } else if is_router
+                && host.opened.contains(nic)
+                && let Err(error) = nic.close(&self.kernel).await
+            {
+                tracing::debug!(%error, "failed to remove the tag of an interface");
+            }
+        }
+        let has_changed = opened != host.opened;
+        Arc::make_mut(host).opened = opened;
+        has_changed
+    }
+
+    /// Enables forwarding on the interfaces that the forwarding filter covers. [`Self::keep_settings`] reports a failure.
+    pub async fn enable_forwarding(&mut self, host: &HostRouting) {
+        for nic in &host.opened {
+            if nic.is_tagged() || nic.open(&self.kernel).await.is_ok() {
+                self.nics.filtered.insert(nic.clone());
+            }
+        }
     }
 
     /// Corrects the sysctls that the router manages. Reports other misconfigured sysctls, and kernel tables that are

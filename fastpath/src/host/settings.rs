@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use weft_problem::{Code, Command, Problem, Remedy, Severity};
+use weft_problem::{Code, Command, Installation, Problem, Remedy, Severity};
 
 use super::Needs;
+use crate::subnets::forwarding::Forwarding;
 
 /// An integer sysctl and its acceptable values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +68,11 @@ pub(crate) struct Nics {
     pub(crate) outward: BTreeSet<String>,
     /// Whether there is any IPv4 default route, also one with several paths or in another table.
     pub(crate) has_default_route: bool,
+    /// Whether the whole host forwards IPv4, and IPv6.
+    pub(crate) is_router: bool,
+    pub(crate) is_router6: bool,
+    /// The interfaces that the forwarding filter restricts.
+    pub(crate) filtered: BTreeSet<Forwarding>,
 }
 
 /// Lists the required sysctls, in the order in which they are set.
@@ -95,20 +101,47 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         let harm = "this host and its containers cannot reach each other over IPv6";
         settings.push(Setting::managed(format!("net/ipv6/conf/{bridge}/disable_ipv6"), &[0], harm));
     }
+    if needs.is_next_hop && nics.is_router {
+        let harm =
+            "while Weft is not running, machines are told to bypass this host, and then send unencrypted";
+        let interfaces = nics.outward.iter().map(String::as_str).chain(["all"]);
+        settings.extend(interfaces.map(|nic| Setting::managed(ipv4(nic, "send_redirects"), &[0], harm)));
+    }
+    settings.extend(forwarding(needs, nics));
+    settings
+}
+
+fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    let of_nic = |interface: &String, is_ipv6: bool, harm| {
+        let nic = Forwarding { interface: interface.clone(), is_ipv6 };
+        let is_managed = nics.is_router && !is_ipv6 || nics.filtered.contains(&nic);
+        Setting { is_managed, ..Setting::reported(nic.path(), &[1], harm) }
+    };
     if needs.forwards {
-        let harm = "IP forwarding is off, so containers cannot reach external networks";
-        settings.push(Setting::managed("net/ipv4/ip_forward", &[1], harm));
-        settings.push(Setting::managed(ipv4(bridge, "forwarding"), &[1], harm));
-        for nic in &nics.outward {
-            settings.push(Setting::managed(ipv4(nic, "forwarding"), &[1], harm));
+        if matches!(needs.host.installation, Installation::DaemonSet { .. }) {
+            settings.push(Setting::reported(
+                "net/ipv4/ip_forward",
+                &[1],
+                "kube-proxy cannot forward to other nodes",
+            ));
         }
+        let harm = "IP forwarding is off, so containers cannot reach external networks";
+        settings.push(Setting::managed(format!("net/ipv4/conf/{}/forwarding", needs.bridge), &[1], harm));
+        settings.extend(nics.outward.iter().map(|nic| of_nic(nic, false, harm)));
         // On interfaces without a default route, the administrator may have disabled forwarding on purpose, so report
         // it but do not change it.
         for nic in nics.addressed.difference(&nics.outward) {
             let harm = "containers get no replies from the networks behind this interface";
             let condition = "unless containers must stay out of these networks, ";
-            settings.push(Setting { condition, ..Setting::reported(ipv4(nic, "forwarding"), &[1], harm) });
+            settings.push(Setting { condition, is_managed: false, ..of_nic(nic, false, harm) });
         }
+    } else if nics.filtered.iter().any(|nic| !nic.is_ipv6) {
+        let harm = "containers can send to external networks, although this host is not exposed";
+        settings.push(Setting::managed(format!("net/ipv4/conf/{}/forwarding", needs.bridge), &[0], harm));
+    }
+    if !nics.is_router6 {
+        settings.extend(needs.forwarding6.iter().map(|nic| of_nic(nic, true, "IPv6 VIPs forward nothing")));
     }
     if needs.forwards6 {
         let harm = "without IPv6 forwarding, containers cannot reach external IPv6 networks";

@@ -10,13 +10,20 @@ use crate::error::Error;
 
 /// `IFLA_INET_CONF`: the netlink attribute for per-interface IPv4 sysctls. IPv6 sysctls cannot be written over netlink.
 const INET_CONF: u16 = 1;
-/// `IPV4_DEVCONF_FORWARDING` and `IPV4_DEVCONF_ARP_IGNORE`.
+/// `IPV4_DEVCONF_FORWARDING`, `IPV4_DEVCONF_TAG` and `IPV4_DEVCONF_ARP_IGNORE`.
 const FORWARDING: u16 = 1;
+const TAG: u16 = 12;
 const ARP_IGNORE: u16 = 19;
 
 /// Reads a sysctl. Returns `None` if this kernel does not have it, or its interface is gone.
 pub(crate) fn read<T: FromStr>(path: &str) -> Option<T> {
     std::fs::read_to_string(format!("/proc/sys/{path}")).ok()?.trim().parse().ok()
+}
+
+/// Whether forwarding of this IP version is enabled for the whole host.
+pub(crate) fn is_router(is_ipv6: bool) -> bool {
+    let path = if is_ipv6 { "net/ipv6/conf/all/forwarding" } else { "net/ipv4/ip_forward" };
+    read(path).is_some_and(|value: i32| value != 0)
 }
 
 /// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, a per-interface IPv4 sysctl is written over
@@ -26,6 +33,7 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
     let (interface, number) = match path.strip_prefix("net/ipv4/conf/").and_then(|rest| rest.split_once('/'))
     {
         Some((interface, "forwarding")) => (interface, FORWARDING),
+        Some((interface, "tag")) => (interface, TAG),
         Some((interface, "arp_ignore")) => (interface, ARP_IGNORE),
         Some(_) | None => return Err(Error::kernel(path, "write", &error)),
     };

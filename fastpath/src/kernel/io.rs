@@ -31,7 +31,6 @@ use crate::link::{Flag, Link, Owner};
 use crate::names::{BridgeName, PortId, Role};
 use crate::native::io::NativePath;
 use crate::policy::io::InterfaceDiscovery;
-use crate::subnets::SubnetRoutes;
 use crate::subnets::io::RouteKeeper;
 use crate::uplink::{Underlay, UplinkPort};
 use crate::vip::DesiredVips;
@@ -363,7 +362,7 @@ impl Fastpath {
     pub async fn teardown(&mut self) -> Teardown {
         let mut done = Teardown::default();
         done.errors.extend(self.vips.converge(&DesiredVips::default()).await.err());
-        done.errors.extend(self.subnets.converge(&SubnetRoutes::default()).await.err());
+        done.errors.extend(self.subnets.teardown().await.err());
         match self.native.remove() {
             Ok(true) => done.removed.push(self.native.table_id().to_string()),
             Ok(false) => {}

@@ -1,23 +1,83 @@
-//! Writes the policy routes to the hosts that announce subnets.
+//! Reads the host's routing, and writes the policy routes to the hosts that announce subnets.
 
-use super::{SubnetRoutes, mark};
+pub(crate) mod forwarding;
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
+mod guard;
+#[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
+mod observe;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::routing::HostRouting;
+use super::{NOWHERE, SubnetRoutes, mark};
 use crate::error::Error;
 use crate::io::netlink::Kernel;
 use crate::names::{BridgeName, route_marks_of};
 use crate::vip::VipOwner;
 use crate::vip::io::routes;
+use guard::Guard;
+use observe::Interface;
 
 /// Manages the routes to the announcers of subnets. The nftables rules are written by the firewall.
 pub struct RouteKeeper {
     bridge: BridgeName,
     pub(crate) kernel: Kernel,
-    /// Whether the kernel is known to have no such route of this bridge.
+    /// Whether the kernel is known to have no route to an announcer.
     is_clean: bool,
+    guard: Guard,
+    /// The interfaces and the subnets at the last dump of the routes; `None` if the next call must dump them.
+    dumped_for: Option<(BTreeMap<String, Interface>, BTreeSet<IpNet>)>,
 }
 
 impl RouteKeeper {
     pub(crate) fn new(bridge: BridgeName, kernel: Kernel) -> Self {
-        Self { bridge, kernel, is_clean: false }
+        Self { guard: Guard::new(&bridge), bridge, kernel, is_clean: false, dumped_for: None }
+    }
+
+    /// Notes that a route or a routing rule has changed.
+    pub fn routes_changed(&mut self) {
+        self.dumped_for = None;
+    }
+
+    /// Brings `host` up to date. A host may have a million routes, so they are dumped only after a change.
+    ///
+    /// # Errors
+    /// Fails if a netlink request fails or times out. `host` then keeps its routes.
+    pub async fn observe(
+        &mut self,
+        subnets: &SubnetRoutes,
+        host: &mut Arc<HostRouting>,
+    ) -> Result<(), Error> {
+        Arc::make_mut(host).has_subnets = subnets.prefixes().next().is_some();
+        // The kernel sends no notification for routes that go with their interface, or that lose the carrier.
+        let interfaces = observe::interfaces(&self.kernel).await?;
+        let bridges = interfaces.iter().filter_map(|(name, nic)| Some((name.clone(), nic.bridge_mac?)));
+        Arc::make_mut(host).bridges = bridges.collect();
+        let inputs = Some((interfaces, subnets.prefixes().collect()));
+        if self.dumped_for != inputs {
+            self.dumped_for = None;
+            let has_guard = self.guard.read_rules(&self.kernel).await?;
+            let mut messages = Vec::new();
+            if has_guard || host.has_subnets {
+                messages = observe::dump(&self.kernel, subnets, self.guard.table).await?;
+            }
+            self.guard.read_routes(&messages);
+            Arc::make_mut(host).routes = observe::foreign_routes(&self.kernel, &messages).await?;
+            self.dumped_for = inputs;
+        }
+        Ok(())
+    }
+
+    /// Writes the routes for packets without a mark, where they differ from what [`Self::observe`] has found.
+    ///
+    /// # Errors
+    /// Returns the first change that the kernel rejected.
+    pub async fn keep_guard(&mut self, subnets: &SubnetRoutes, host: &HostRouting) -> Result<(), Error> {
+        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, host).await;
+        result.inspect_err(|_| self.routes_changed())
     }
 
     /// Writes the route and the rule of each announcer, and removes the obsolete ones.
@@ -25,11 +85,13 @@ impl RouteKeeper {
     /// # Errors
     /// Returns the first change that the kernel rejected.
     pub async fn converge(&mut self, subnets: &SubnetRoutes) -> Result<(), Error> {
-        if self.is_clean && subnets.announcers.is_empty() {
+        if self.is_clean && subnets.routes.is_empty() {
             return Ok(());
         }
         self.is_clean = false;
-        let mut wanted = Vec::new();
+        let nowhere = |subnet: &IpNet| (mark(&self.bridge, NOWHERE), subnet.addr(), VipOwner::None);
+        let mut wanted: Vec<_> = subnets.routes.keys().map(nowhere).collect();
+        wanted.dedup_by_key(|(_, address, _)| address.is_ipv4());
         for (mac, number) in subnets.numbered() {
             let addresses = subnets.announcers.get(&mac).into_iter().flatten();
             wanted.extend(
@@ -39,5 +101,17 @@ impl RouteKeeper {
         routes::converge(&self.kernel, &self.bridge, route_marks_of(&self.bridge), &wanted).await?;
         self.is_clean = wanted.is_empty();
         Ok(())
+    }
+
+    /// Ends the forwarding that Weft has enabled, and then removes all routes and routing rules.
+    pub(crate) async fn teardown(&mut self) -> Result<(), Error> {
+        for nic in forwarding::tagged() {
+            nic.close(&self.kernel).await?;
+        }
+        let none = SubnetRoutes::default();
+        let mut host = Arc::default();
+        self.converge(&none).await?;
+        self.observe(&none, &mut host).await?;
+        self.keep_guard(&none, &host).await
     }
 }

@@ -109,6 +109,9 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
         table.sets.insert(set, Set::new(key, egress.clients.keys().copied().map(Element::Address).collect()));
     }
     forward.dedup();
+    if !forward.is_empty() {
+        forward.insert(0, accept("to a published port", is_dnat()));
+    }
     let unmark = rule("clear the mark after routing", [marks(), vec![is(&ours)], set_mark(0)].concat());
     let chains = [
         ("prerouting", Hook::Prerouting.filter(AFTER_DNAT, prerouting)),

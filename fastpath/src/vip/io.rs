@@ -81,7 +81,8 @@ impl VipKeeper {
         let setting = |path| settings::read::<i32>(path);
         Ok(Nics {
             all: nics.into_values().collect(),
-            can_forward6: forwards6() || setting("net/ipv6/conf/all/force_forwarding").is_some(),
+            can_forward6: settings::is_router(true)
+                || setting("net/ipv6/conf/all/force_forwarding").is_some(),
             has_strict_filter: setting("net/ipv4/conf/all/rp_filter")
                 .max(setting("net/ipv4/conf/default/rp_filter"))
                 == Some(1),
@@ -117,13 +118,6 @@ impl VipKeeper {
         let marked = super::egress::marked(vips, &self.bridge).into_iter();
         let owners = Vec::from_iter(marked.map(|(mark, (address, egress))| (mark, address, egress.owner)));
         results.push(routes::converge(&self.kernel, &self.bridge, marks_of(&self.bridge), &owners).await);
-        // Enable IPv6 forwarding per interface. Enabling it globally would drop routes from router advertisements.
-        for interface in vips.forwarding6.iter().filter(|_| !forwards6()) {
-            let path = format!("net/ipv6/conf/{interface}/force_forwarding");
-            if settings::read(&path) == Some(0) {
-                results.push(settings::write(&self.kernel, &path, 1).await);
-            }
-        }
         results.into_iter().collect::<Result<(), _>>()?;
         self.is_clean = !vips.is_watched;
         Ok(vips.is_watched.then_some(nics))
@@ -155,10 +149,6 @@ impl VipKeeper {
         ]);
         message
     }
-}
-
-fn forwards6() -> bool {
-    settings::read::<i32>("net/ipv6/conf/all/forwarding").is_some_and(|value| value != 0)
 }
 
 /// Returns the metric that identifies an address as a Weft VIP, or `None` for any other address.

@@ -65,6 +65,9 @@ pub struct Status {
     /// The routed subnets that this host has a route to.
     #[serde(default)]
     pub routes: Vec<Route>,
+    /// Whether containers have no external access through this host, even if it has an address on the bridge.
+    #[serde(default)]
+    pub confined: bool,
     /// How far the network policies are in force.
     #[serde(default)]
     pub policies: PolicyStatus,

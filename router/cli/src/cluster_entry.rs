@@ -32,7 +32,15 @@ pub(super) fn submit<F: RecordEntry>(
     signing: &Signing,
     values: &[(F::Id, Option<F>)],
 ) -> Result<Submitted, CliError> {
-    let entries = values.iter().map(|(id, value)| ClusterEntry::new(id, value.as_ref()));
+    submit_all(context, signing, values.iter().map(|(id, value)| ClusterEntry::new(id, value.as_ref())))
+}
+
+/// Submits entries of any kinds as one change.
+pub(super) fn submit_all(
+    context: &Context<'_>,
+    signing: &Signing,
+    entries: impl Iterator<Item = ClusterEntry>,
+) -> Result<Submitted, CliError> {
     let entries: Vec<String> = entries.map(|entry| hex::encode(entry.encode())).collect();
     let request = signing.read()?.wrap(Request::SetClusterEntries { entries: entries.clone() });
     let Response::Written { changed, messages } = context.call(&request)? else {

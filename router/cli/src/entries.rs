@@ -9,7 +9,7 @@ use weft_gossip::schema::Read;
 use weft_router::containers::entries::Reservation;
 use weft_router::entries::name;
 use weft_router::policy::entries::AppliedPolicy;
-use weft_router::routes::entries::RouteApproval;
+use weft_router::routes::entries::{RouteApproval, RouteWithdrawal};
 use weft_router::vip::entries::{Egress, Published};
 
 use super::args::{EntriesCommand, Renew};
@@ -110,6 +110,8 @@ fn summary(entry: &ClusterEntry) -> Option<String> {
         Some(name)
     } else if let Some((_, Read::Present(RouteApproval))) = entry.read() {
         Some("approved".to_owned())
+    } else if let Some((_, Read::Present(RouteWithdrawal))) = entry.read() {
+        Some("withdrawn".to_owned())
     } else {
         None
     }

@@ -14,7 +14,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
 pub(super) const SETTINGS: [(&str, &str); 6] = [
     ("Cluster", "nickname cluster_id secret_file trusted_subnets remove_after"),
     ("Containers", "range ipv6_prefix mtu no_dns"),
-    ("Sites and routes", "routed_subnets site gateway uplink_rate downlink_rate"),
+    ("Sites and routes", "routed_subnets no_route_masquerade site gateway uplink_rate downlink_rate"),
     ("Host", "listen state_dir bridge port vxlan_port"),
     ("Monitoring", "metrics log log_format"),
     (

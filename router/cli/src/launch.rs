@@ -149,6 +149,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         uplink_rate: launch.uplink_rate,
         downlink_rate: launch.downlink_rate,
         routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
+        route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,
         init: launch.init,

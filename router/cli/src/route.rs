@@ -1,8 +1,8 @@
-//! `weft route`: lists the subnet routes, and approves the announcements of members.
+//! `weft route`: lists the subnet routes, and approves or withdraws announcements.
 
 use weft_api::{Request, Response, Status};
-use weft_gossip::PeerName;
-use weft_router::routes::entries::{RouteApproval, id_of};
+use weft_gossip::{ClusterEntry, PeerName};
+use weft_router::routes::entries::{RouteApproval, RouteWithdrawal, id_of};
 
 use super::args::Route;
 use super::table::Table;
@@ -15,8 +15,12 @@ pub(super) fn run(context: &mut Context<'_>, arguments: &Route) -> Result<ExitCo
         return vip::list(context, &serde_json::json!({ "routes": status.routes }), &text(&status));
     };
     let subnet = subnet.trunc();
-    let approval = ((peer_name(context, host)?, id_of(subnet)), (!arguments.remove).then_some(RouteApproval));
-    let submitted = cluster_entry::submit(context, &arguments.signing, &[approval])?;
+    let id = (peer_name(context, host)?, id_of(subnet));
+    let entries = [
+        ClusterEntry::new(&id, (!arguments.remove).then_some(&RouteApproval)),
+        ClusterEntry::new(&id, arguments.remove.then_some(&RouteWithdrawal)),
+    ];
+    let submitted = cluster_entry::submit_all(context, &arguments.signing, entries.into_iter())?;
     let verb = if arguments.remove { "may no longer" } else { "may" };
     let lines = vec![format!("{host} {verb} announce {subnet}")];
     submitted.finish(context, lines)

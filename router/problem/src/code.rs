@@ -234,6 +234,10 @@ codes! {
     /// A host announces a subnet that this router does not route to it, because of what it covers, or because no admin
     /// has approved it.
     RouteRefused = "route-refused" [],
+    /// A known subnet has no working announcer, so its packets are dropped.
+    RouteUnreachable = "route-unreachable" [],
+    /// Two sites use the same addresses, and this host reaches only one of them.
+    RouteConflict = "route-conflict" [],
 
     // Test packets.
     /// A temporary container cannot reach this host, another local container, the DNS server or an external address.

@@ -32,6 +32,7 @@ pub enum Kind {
     RoutedSubnet = 39,
     RouteApproval = 40,
     HostPorts = 41,
+    RouteWithdrawal = 44,
     MulticastGroups = 46,
     LinkRates = 48,
 }

@@ -324,4 +324,6 @@ pub struct ContainerMtu {
 pub struct RoutedSubnet {
     #[prost(bool, tag = "1")]
     pub is_cut_off: bool,
+    #[prost(bool, tag = "2")]
+    pub uses_default_route: bool,
 }

@@ -30,6 +30,26 @@ pub struct State {
     /// A `SavedMembership` message of `weft_gossip`.
     #[prost(bytes, tag = "8")]
     pub membership: Vec<u8>,
+    #[prost(message, repeated, tag = "44")]
+    pub known_subnets: Vec<KnownSubnet>,
+    /// The subnets of this host for which it has had a route.
+    #[prost(bytes, repeated, tag = "45")]
+    pub linked_subnets: Vec<Vec<u8>>,
+}
+
+/// A routed subnet, and its last announcer.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KnownSubnet {
+    #[prost(bytes, tag = "1")]
+    pub subnet: Vec<u8>,
+    #[prost(fixed64, tag = "2")]
+    pub peer: u64,
+    #[prost(uint64, tag = "3")]
+    pub incarnation: u64,
+    #[prost(string, tag = "4")]
+    pub nickname: String,
+    #[prost(string, tag = "5")]
+    pub site: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -31,6 +31,8 @@ pub struct KernelConfig {
     pub limits: PortLimits,
     /// The subnets that this host announces.
     pub routed_subnets: Vec<IpNet>,
+    /// Whether connections from the overlay to these subnets are masqueraded.
+    pub route_masquerade: bool,
     /// The host's boot ID; `None` if it cannot be read.
     pub host_boot: Option<String>,
 }

@@ -25,6 +25,7 @@ pub fn idle_metrics(config: &Config) -> anyhow::Result<String> {
         reserved: reserved_ports(config),
         limits: weft_fastpath::PortLimits::default(),
         routed_subnets: Vec::new(),
+        route_masquerade: true,
         host_boot: None,
     };
     let (state, now) = (State::default(), clock::now());

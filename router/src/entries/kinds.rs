@@ -20,7 +20,7 @@ use crate::peers::entries::{
 use crate::peers::network::Network;
 use crate::policy::entries::{AppliedPolicy, Denied, PolicyState};
 use crate::policy::host_ports::HostPorts;
-use crate::routes::entries::{RouteApproval, RoutedSubnet};
+use crate::routes::entries::{RouteApproval, RouteWithdrawal, RoutedSubnet};
 use crate::vip::election::Candidate;
 use crate::vip::entries::{Egress, EgressUsers, Inquiry, Published};
 
@@ -63,6 +63,7 @@ pub fn reencode(entry: RawEntry<'_>) -> Option<Result<Vec<u8>, Unreadable>> {
         Kind::ContainerMtu => entry.reencode::<ContainerMtu>(),
         Kind::RoutedSubnet => entry.reencode::<RoutedSubnet>(),
         Kind::RouteApproval => entry.reencode::<RouteApproval>(),
+        Kind::RouteWithdrawal => entry.reencode::<RouteWithdrawal>(),
     })
 }
 

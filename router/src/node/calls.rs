@@ -87,7 +87,9 @@ impl Calls<'_> {
             Request::PeerRemove { name, force } => self.decide(|peers, now| peers.remove(name, *force, now)),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerResolve { name } => {
-                Ok(Now(Response::PeerName(self.peers.resolve(name)?.to_string())))
+                let former =
+                    |error| self.local.routes.former_announcer(name, &self.peers.network).ok_or(error);
+                Ok(Now(Response::PeerName(self.peers.resolve(name).or_else(former)?.to_string())))
             }
             Request::PeerAuthorize => self.decide(Peers::authorize_pending),
             Request::TokenIssue { ttl_ms, reusable, admin } => self.issue_token(*ttl_ms, *reusable, *admin),

@@ -12,7 +12,7 @@ use crate::entries::{self, author, conflict, unreachable_peer};
 use crate::peers::network::joining;
 use crate::policy::entries::AppliedPolicy;
 use crate::reconcile::Pending;
-use crate::routes::entries::RouteApproval;
+use crate::routes::entries::{RouteApproval, RouteWithdrawal};
 use crate::vip::entries::{Egress, Published};
 
 impl Calls<'_> {
@@ -32,7 +32,7 @@ impl Calls<'_> {
             } else if let Some(((name, _), egress)) = entry.read::<Egress>() {
                 let egress = egress.into_result().map_err(|_| unreadable())?;
                 lines.extend(self.check_vip(egress.map(|Egress(address)| (address, name)))?);
-            } else if entry.id::<RouteApproval>().is_none() {
+            } else if entry.id::<RouteApproval>().is_none() && entry.id::<RouteWithdrawal>().is_none() {
                 return Err(unreadable().into());
             }
         }

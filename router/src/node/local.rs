@@ -74,7 +74,7 @@ impl LocalHost {
         peers: &mut Peers,
         now: Instant,
     ) -> Self {
-        let routes = Routes::new(Arc::clone(&settings), &mut peers.network, now);
+        let routes = Routes::new(Arc::clone(&settings), state.routes, &mut peers.network, now);
         let (mesh, addresses) = (&peers.network.mesh, &mut peers.addresses);
         let shared = || Arc::clone(&settings);
         Self {
@@ -352,8 +352,7 @@ impl LocalHost {
     /// Returns the desired links and firewall of this host.
     pub(super) fn desired(&self) -> DesiredHost {
         let Self { containers, policies, vips, .. } = self;
-        let mut lan = vips.plan().kernel.clone();
-        lan.is_watched |= !self.settings.kernel.routed_subnets.is_empty();
+        let lan = vips.plan().kernel.clone();
         let rules = containers.firewall(policies.other_interfaces(), lan, self.routes.plan().clone());
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {

@@ -132,6 +132,7 @@ impl Bench {
                 reserved: weft_fastpath::nat::Reserved::default(),
                 limits: weft_fastpath::PortLimits::default(),
                 routed_subnets: Vec::new(),
+                route_masquerade: true,
                 host_boot: None,
             },
             version: "test".into(),

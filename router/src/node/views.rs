@@ -30,6 +30,7 @@ impl Node {
             membership: self.peers.network.mesh.saved_membership(),
             policies: Some(self.local.policies.saved()),
             vips: self.local.vips.kubernetes().clone(),
+            routes: self.local.routes.saved().clone(),
         }
     }
 

@@ -135,6 +135,8 @@ pub struct Changed {
     pub resolved: bool,
     /// Whether VIPs, or the routes to their owners or to the announcers of subnets, may differ.
     pub vips: bool,
+    /// Whether the subnet routes have changed.
+    pub subnets: bool,
     /// Whether routes that affect containers may have changed.
     pub routes: bool,
     /// Whether sysctls, or the occupancy of kernel tables, may have changed.
@@ -201,6 +203,8 @@ impl DesiredKernel {
         changed.tables |= before.policy_hash != after.policy_hash;
         changed.vips |= before.rules.vips != after.rules.vips;
         changed.vips |= before.rules.subnets.announcers != after.rules.subnets.announcers;
+        changed.vips |= before.rules.subnets.routes != after.rules.subnets.routes;
+        changed.subnets |= before.rules.subnets != after.rules.subnets;
         changed.links |= before.needs_other_bridge(after);
         changed.settings |= Needs::of(&before.host, &before.links, &before.rules) != self.needs();
         let is_reconnected = |(id, port): (&PortId, &ContainerPort)| {
@@ -234,7 +238,8 @@ impl DesiredKernel {
             KernelNotification::Links => changed.links = true,
             KernelNotification::Firewall => (changed.tables, changed.other_firewalls) = (true, true),
             KernelNotification::Route(destination) => {
-                changed.routes |= self.needs().is_affected_by(destination)
+                changed.routes |= self.needs().is_affected_by(destination);
+                changed.routes |= self.local.rules.subnets.is_affected_by(destination);
             }
             KernelNotification::RoutingRule => (changed.routes, changed.vips) = (true, true),
             // Resync only if the FDB entry is still needed: the reconciler itself removes entries whenever a remote

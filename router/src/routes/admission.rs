@@ -32,18 +32,18 @@ pub(super) enum Objection {
     Range(IpNet),
     #[error("containers have no addresses of its IP version here")]
     OtherVersion,
-    #[error("it is in another site, but covers {0}, a host of this site")]
-    Neighbour(IpAddr),
     #[error("a host can announce at most {LIMIT} subnets")]
     TooMany,
     #[error("no admin has approved it")]
     Unapproved,
-    #[error("its NIC in that subnet is down")]
+    #[error("an admin has withdrawn it")]
+    Withdrawn,
+    #[error("its link to that subnet is down, or it has no route there")]
     CutOff,
 }
 
-/// Checks a subnet against the container `ranges`, and against the `neighbours` that it must not cover.
-pub(super) fn check(subnet: IpNet, ranges: &[IpNet], neighbours: &[IpAddr]) -> Result<(), Objection> {
+/// Checks a subnet against the container `ranges`.
+pub(super) fn check(subnet: IpNet, ranges: &[IpNet]) -> Result<(), Objection> {
     let overlaps = |other: &&IpNet| subnet.contains(*other) || other.contains(&subnet);
     if subnet.prefix_len() < if subnet.addr().is_ipv4() { SHORTEST_V4 } else { SHORTEST_V6 } {
         Err(Objection::TooWide)
@@ -53,8 +53,6 @@ pub(super) fn check(subnet: IpNet, ranges: &[IpNet], neighbours: &[IpAddr]) -> R
         Err(Objection::Range(*range))
     } else if ranges.iter().all(|range| range.addr().is_ipv4() != subnet.addr().is_ipv4()) {
         Err(Objection::OtherVersion)
-    } else if let Some(neighbour) = neighbours.iter().find(|address| subnet.contains(*address)) {
-        Err(Objection::Neighbour(*neighbour))
     } else {
         Ok(())
     }
@@ -65,9 +63,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_ordinary_subnet_beside_the_range_and_this_site_is_admitted() {
+    fn only_an_ordinary_subnet_beside_the_range_is_admitted() {
         let range = v4(10, 32, 12);
-        let neighbour = IpAddr::from([192, 168, 1, 7]);
         for (subnet, verdict) in [
             ("192.168.2.0/24", Ok(())),
             ("2001:db8::/64", Err(Objection::OtherVersion)),
@@ -77,9 +74,8 @@ mod tests {
             ("169.254.169.254/32", Err(Objection::Special(v4(169, 254, 16)))),
             ("10.0.0.0/8", Err(Objection::Range(range))),
             ("10.33.0.9/32", Err(Objection::Range(range))),
-            ("192.168.0.0/16", Err(Objection::Neighbour(neighbour))),
         ] {
-            assert_eq!(check(subnet.parse().unwrap(), &[range], &[neighbour]), verdict, "{subnet}");
+            assert_eq!(check(subnet.parse().unwrap(), &[range]), verdict, "{subnet}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! The entries that announce and approve subnets.
+//! The entries that announce, approve and withdraw subnets.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use weft_fastpath::Reach;
 use weft_gossip::schema::{Schema, Unreadable};
 use weft_gossip::{PeerName, RecordEntry};
 use weft_schema::{Kind, record as wire};
@@ -24,8 +25,8 @@ pub(super) fn subnet_of((address, length): SubnetId) -> Option<IpNet> {
 /// A record entry: its router forwards packets to this subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoutedSubnet {
-    /// Whether the router's NIC in the subnet is down, so that any other announcer is better.
-    pub is_cut_off: bool,
+    /// How the router's host reaches the subnet.
+    pub reach: Reach,
 }
 
 impl RecordEntry for RoutedSubnet {
@@ -37,11 +38,19 @@ impl Schema for RoutedSubnet {
     type Wire = wire::RoutedSubnet;
 
     fn to_wire(&self) -> Self::Wire {
-        Self::Wire { is_cut_off: self.is_cut_off }
+        Self::Wire {
+            is_cut_off: self.reach == Reach::CutOff,
+            uses_default_route: self.reach == Reach::DefaultRoute,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Ok(Self { is_cut_off: wire.is_cut_off })
+        let reach = match (wire.is_cut_off, wire.uses_default_route) {
+            (true, _) => Reach::CutOff,
+            (false, true) => Reach::DefaultRoute,
+            (false, false) => Reach::Route,
+        };
+        Ok(Self { reach })
     }
 }
 
@@ -55,3 +64,15 @@ impl RecordEntry for RouteApproval {
 }
 
 weft_gossip::empty_schema!(RouteApproval);
+
+/// A cluster entry: this router's announcement of this subnet is void, even if it is an admin or is gone. The tombstone
+/// of an approval could not say that, because it does not outlast a renewal.
+#[derive(Debug)]
+pub struct RouteWithdrawal;
+
+impl RecordEntry for RouteWithdrawal {
+    const KIND: u16 = Kind::RouteWithdrawal as u16;
+    type Id = (PeerName, SubnetId);
+}
+
+weft_gossip::empty_schema!(RouteWithdrawal);

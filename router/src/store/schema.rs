@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use ipnet::IpNet;
 use weft_api::{PodEgress, ServiceAddress, StoppedContainer, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
@@ -17,6 +18,7 @@ use crate::containers::entries::Registered;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
 use crate::policy::entries::AppliedPolicy;
+use crate::routes::{Announcer, SavedRoutes};
 
 impl Schema for State {
     type Wire = wire::State;
@@ -33,6 +35,8 @@ impl Schema for State {
             membership: weft_gossip::schema::encode(&self.membership),
             policies: self.policies.to_wire(),
             vips: Some(wire::Vips { services, egress }),
+            known_subnets: self.routes.known.iter().map(subnet_to_wire).collect(),
+            linked_subnets: self.routes.linked.to_wire(),
         }
     }
 
@@ -49,8 +53,22 @@ impl Schema for State {
             policies: Schema::from_wire(wire.policies)?,
             membership: weft_gossip::schema::decode(&wire.membership, LIMIT)?,
             vips: Vips { services, egress },
+            routes: SavedRoutes {
+                known: wire.known_subnets.into_iter().map(subnet_from_wire).collect::<Result<_, _>>()?,
+                linked: Schema::from_wire(wire.linked_subnets)?,
+            },
         })
     }
+}
+
+fn subnet_to_wire((subnet, announcer): (&IpNet, &Announcer)) -> wire::KnownSubnet {
+    let Announcer { peer, incarnation, nickname, site } = announcer.clone();
+    wire::KnownSubnet { subnet: subnet.to_wire(), peer: peer.as_u64(), incarnation, nickname, site }
+}
+
+fn subnet_from_wire(wire: wire::KnownSubnet) -> Result<(IpNet, Announcer), Unreadable> {
+    let wire::KnownSubnet { subnet, peer, incarnation, nickname, site } = wire;
+    Ok((IpNet::from_wire(subnet)?, Announcer { peer: PeerName::from_u64(peer), incarnation, nickname, site }))
 }
 
 impl Schema for Launch {

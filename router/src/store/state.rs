@@ -11,6 +11,7 @@ use crate::containers::HostState;
 use crate::containers::attachments::Attachment;
 use crate::peers::Launch;
 use crate::policy::SavedPolicies;
+use crate::routes::SavedRoutes;
 
 /// The maximum size of the encoded state, in bytes.
 pub(super) const LIMIT: usize = 256 << 20;
@@ -34,6 +35,8 @@ pub struct State {
     pub policies: Option<SavedPolicies>,
     /// The VIPs that Kubernetes has requested.
     pub vips: Vips,
+    /// The routed subnets that the router knows.
+    pub routes: SavedRoutes,
 }
 
 impl State {

@@ -92,6 +92,7 @@ fn config() -> NodeConfig {
             reserved: weft_fastpath::nat::Reserved::default(),
             limits: weft_fastpath::PortLimits::default(),
             routed_subnets: Vec::new(),
+            route_masquerade: true,
             host_boot: None,
         },
         version: "fuzzed".into(),

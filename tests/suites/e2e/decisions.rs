@@ -54,6 +54,7 @@ fn each_decision_is_logged_once_with_its_fields() -> Result<()> {
         other.kill()?;
         host.wait_reaches(&[], SOON)?;
         host.expect(&["peer", "remove", "--force", "host1"])?;
+        host.expect(&["route", "10.99.1.0/24", &name, "--remove"])?;
         logged(host, &["route withdrawn subnet=10.99.1.0/24"])?;
         let mut younger = fabric.container("younger")?;
         host.attach_with(&mut younger, &["--address", &format!("{address}/12")])?;

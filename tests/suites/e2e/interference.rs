@@ -97,7 +97,6 @@ fn settings_that_weft_relies_on_are_restored() -> Result<()> {
     scenario(|fabric| {
         let mut site = Site::new(fabric)?;
         for (setting, wrong) in [
-            ("ipv4/ip_forward", 0),
             ("ipv4/conf/weft/forwarding", 0),
             ("ipv4/conf/eth0/forwarding", 0),
             ("ipv4/conf/weft/arp_ignore", 8),
@@ -106,7 +105,10 @@ fn settings_that_weft_relies_on_are_restored() -> Result<()> {
             let file = format!("/proc/sys/net/{setting}");
             site.repairs(&format!("echo {wrong} >{file}"), &format!("grep -v {wrong} {file}"))?;
         }
-        Ok(())
+        site.repairs(
+            "sysctl -w net.ipv4.ip_forward=1 net.ipv4.ip_forward=0",
+            "grep 1 /proc/sys/net/ipv4/conf/eth0/forwarding",
+        )
     })
 }
 

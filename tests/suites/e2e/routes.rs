@@ -1,5 +1,8 @@
 //! Subnet routes: machines without a router, behind the hosts that announce their subnets.
 
+mod forwarding;
+mod sites;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
@@ -64,7 +67,7 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         let strict = "table ip strict { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }\n";
         for host in &mut hosts[..2] {
             kernel::nft(host.netns(), strict)?;
-            host.launch(&["--routed-subnets", "10.99.1.0/24", &first])?;
+            host.launch(&["--routed-subnets", "10.99.1.0/24", "--no-route-masquerade", &first])?;
         }
         hosts[2].launch(&[&first])?;
         settle(&mut hosts)?;
@@ -83,6 +86,8 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
             }
         }
         ensure!(hosts[2].netns().ip("route get 10.99.1.200").is_err(), "the host's own traffic is routed");
+
+        hosts[2].expect(&["doctor", "--outside", &first])?;
 
         // The announcer in use loses its cable to the LAN, and its router keeps running.
         let used = hosts[2].status()?["routes"][0]["host"].clone();
@@ -128,7 +133,7 @@ fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses
         let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
         let docker = Docker::start(fabric, &hosts[1])?;
         let first = hosts[0].address().to_string();
-        hosts[0].launch(&["--routed-subnets", "10.99.1.0/24"])?;
+        hosts[0].launch(&["--routed-subnets", "10.99.1.0/24", "--no-route-masquerade"])?;
         hosts[1].launch(&[&first])?;
         settle(&mut hosts)?;
         docker.wait()?;
@@ -172,26 +177,23 @@ fn an_ipv6_subnet_is_routed() -> Result<()> {
 }
 
 #[test]
-fn an_announcer_gets_no_packet_for_a_peer_in_its_subnet() -> Result<()> {
+fn a_host_reaches_its_own_link_without_the_announcer_and_is_reached_like_a_machine() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         let first = hosts[0].address().to_string();
-        hosts[0].launch(&["--routed-subnets", "10.99.0.0/24"])?;
+        hosts[0].launch(&["--routed-subnets", "10.99.0.0/16", "--no-route-masquerade"])?;
         hosts[1..].iter_mut().try_for_each(|host| host.launch(&[&first]))?;
         settle(&mut hosts)?;
         hosts[2].expect(&["expose"])?;
-        let containers = attach_each(fabric, &hosts[2..])?;
-        let client = containers[0].netns();
+        hosts.iter().try_for_each(|host| wait_routes(host, &["10.99.0.0/16"]))?;
+        let containers = attach_each(fabric, &hosts)?;
         let machine = machine(fabric, 0, hosts[0].address())?;
-        wait_routes(&hosts[2], &["10.99.0.0/24"])?;
-        wait_reaches(client, machine.address(), SOON)?;
-        let wall = "table ip wall { chain forward { type filter hook forward priority 0; policy drop; }; }\n";
-        kernel::nft(hosts[0].netns(), wall)?;
-        deadline::until_true("the machine is behind host1", SOON, || {
-            Ok(!reaches(client, machine.address())?)
-        })?;
-        wait_reaches(client, hosts[1].address(), SOON)?;
-        wait_reaches(hosts[2].netns(), machine.address(), SOON).map(drop)
+        ensure!(seen_as(&containers[2], &machine)? == hosts[2].address());
+        // Without external access, only the announcer leads there.
+        ensure!(seen_as(&containers[1], &machine)? == containers[1].address());
+        wait_reaches(containers[1].netns(), hosts[2].address(), SOON)?;
+        fabric.silence(&hosts[0])?;
+        wait_reaches(containers[2].netns(), machine.address(), SOON).map(drop)
     })
 }
 
@@ -209,10 +211,28 @@ fn survives_the_power_loss_of(gateway: impl Fn(&serde_json::Value) -> &serde_jso
         wan.set_distance(Duration::from_millis(10), 0);
         let [one, two] = [0, 1].map(|index| hosts[index].address().to_string());
         for host in &mut hosts[..2] {
-            host.launch(&["--site", "east", "--gateway", "--routed-subnets", "10.99.0.0/24", &one, &two])?;
+            host.launch(&[
+                "--site",
+                "east",
+                "--gateway",
+                "--routed-subnets",
+                "10.99.0.0/24",
+                "--no-route-masquerade",
+                &one,
+                &two,
+            ])?;
         }
         let [one, two] = [one, two].map(|address| format!("quic://{address}"));
-        hosts[2].launch(&["--site", "west", "--gateway", "--routed-subnets", "10.99.1.0/24", &one, &two])?;
+        hosts[2].launch(&[
+            "--site",
+            "west",
+            "--gateway",
+            "--routed-subnets",
+            "10.99.1.0/24",
+            "--no-route-masquerade",
+            &one,
+            &two,
+        ])?;
         settle(&mut hosts)?;
         for host in &hosts {
             wait_routes(host, &["10.99.0.0/24", "10.99.1.0/24"])?;
@@ -262,6 +282,10 @@ fn a_members_route_needs_the_approval_of_an_admin_who_cannot_allow_the_default_r
         admin.weft("route 192.0.2.0/24 host2")?;
         wait_ended(host, Code::RouteRefused)?;
         wait_routes(host, &["192.0.2.0/24"])?;
+        ensure!(wait_problem(host, Code::RouteUnreachable)?.message.contains("no working route"));
+        member.host().netns().ip("route add 192.0.2.0/24 dev eth0")?;
+        wait_ended(host, Code::RouteUnreachable)?;
+        ensure!(member.weft("route 192.0.2.0/24 host2 --remove").is_err());
         admin.weft("route 192.0.2.0/24 host2 --remove")?;
         wait_routes(host, &[])?;
 

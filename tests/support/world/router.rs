@@ -215,6 +215,7 @@ fn node_config(
             reserved: weft_fastpath::nat::Reserved::default(),
             limits: weft_fastpath::PortLimits::default(),
             routed_subnets: launch.features.unlike.subnets.clone(),
+            route_masquerade: true,
             host_boot: None,
         },
         version: "simulated".to_owned(),

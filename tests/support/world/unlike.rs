@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use weft_fastpath::MacAddr;
+use weft_fastpath::{MacAddr, NextHop};
 
 use super::World;
 
@@ -62,8 +62,13 @@ impl World {
                 let distance = |other: usize| (other != at, self.sites.are_apart(at, other));
                 let Some(least) = announcers().map(|(other, _)| distance(other)).min() else { continue };
                 let nearest = announcers().filter(|(other, _)| distance(*other) == least);
-                let mut hops =
-                    nearest.map(|(other, one)| (other != at).then(|| MacAddr::from_peer(one.name.as_u64())));
+                let mut hops = nearest.map(|(other, one)| {
+                    if other == at {
+                        NextHop::Here
+                    } else {
+                        NextHop::Announcer(MacAddr::from_peer(one.name.as_u64()))
+                    }
+                });
                 if !hops.any(|hop| routes.get(&subnet) == Some(&hop)) {
                     return Err(format!(
                         "host{at} does not route {subnet} to a nearest announcer: {routes:?}"

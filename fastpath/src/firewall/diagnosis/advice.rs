@@ -77,6 +77,7 @@ impl<'a> AcceptRule<'a> {
             (Purpose::Host, Hook::Input) => Self { only_replies: true, ..all },
             (Purpose::External, _) if packet.is_reply => Self { inward: false, only_replies: true, ..all },
             (Purpose::Published, _) => Self { inward: false, only_translated: true, ..all },
+            (Purpose::Subnets, _) => Self { inward: false, ..all },
             _ => all,
         }
     }

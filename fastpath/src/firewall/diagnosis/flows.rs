@@ -46,7 +46,9 @@ impl Flow {
             (None, _) => &[Hook::Output, Hook::Postrouting],
             (_, None) => &[Hook::Prerouting, Hook::Input],
             // Trace only the forward hook: at prerouting and postrouting, NAT may give the packet other addresses.
-            _ if matches!(self.purpose, Purpose::External | Purpose::Published) => &[Hook::Forward],
+            _ if matches!(self.purpose, Purpose::External | Purpose::Published | Purpose::Subnets) => {
+                &[Hook::Forward]
+            }
             _ => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
         }
     }
@@ -77,8 +79,8 @@ fn packet(from: End<'_>, to: End<'_>, transport: Transport, port: u16) -> Packet
 pub(crate) fn flows(needs: &NeededTraffic, host: &HostView<'_>) -> Vec<Flow> {
     let mut flows = Vec::new();
     for (purpose, packet) in needs.networks.iter().flat_map(|network| of_containers(needs, host, *network)) {
-        if purpose == Purpose::Published {
-            // No reply flow is needed: replies from a published port are checked as outbound container traffic.
+        if matches!(purpose, Purpose::Published | Purpose::Subnets) {
+            // No reply flow is needed: the replies are checked as outbound container traffic.
             flows.push(Flow { purpose, packet });
             continue;
         }
@@ -122,7 +124,16 @@ fn of_containers(needs: &NeededTraffic, host: &HostView<'_>, network: IpNet) -> 
         return packets;
     };
     packets.push((Purpose::Host, packet((Some(own), None), one, Transport::Tcp, SERVER_PORT)));
-    if let Some(route) = (host.route)(if is_ipv4 { FAR_IPV4 } else { FAR_IPV6 }) {
+    let subnets = needs.subnets.iter().filter(|subnet| subnet.addr().is_ipv4() == is_ipv4);
+    for address in subnets.filter_map(|subnet| subnet.hosts().next_back()) {
+        let Some(route) = (host.route)(address).filter(|route| route.source != address) else { continue };
+        let machine = (Some(address), Some(&route.interface));
+        packets.push((Purpose::External, packet(one, machine, Transport::Tcp, HTTPS_PORT)));
+        packets.push((Purpose::Subnets, packet(machine, one, Transport::Tcp, HTTPS_PORT)));
+    }
+    if let Some(route) =
+        (host.route)(if is_ipv4 { FAR_IPV4 } else { FAR_IPV6 }).filter(|_| !needs.is_confined)
+    {
         packets.push((
             Purpose::External,
             packet(one, (None, Some(&route.interface)), Transport::Tcp, HTTPS_PORT),

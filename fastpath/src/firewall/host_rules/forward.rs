@@ -1,4 +1,4 @@
-//! Two rules that let container traffic through a FORWARD chain that drops by default.
+//! The rules that let container traffic through a FORWARD chain that drops by default.
 //!
 //! Docker sets the policy of that chain to DROP, and some firewalls end it with a REJECT. Three kinds of container
 //! traffic traverse it: bridged frames when `br_netfilter` is on (in and out by the bridge), outbound packets (in by
@@ -9,7 +9,8 @@
 //! -o <bridge> -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT  the replies, and published ports
 //! ```
 //!
-//! A plain `-o <bridge>` would expose every container port to any machine that can route to this host.
+//! A host that announces subnets has a plain `-o <bridge>` as its second rule, because their machines open connections.
+//! `vxlan::filter::inbound` still drops those of all others.
 //!
 //! Both rules go after those of other programs, but before an unconditional drop, so existing restrictions stay in
 //! effect: kube-proxy rejects connections to services without endpoints in this chain, and some policy engines keep
@@ -55,13 +56,15 @@ impl fmt::Display for ForwardBackend {
     }
 }
 
-/// One of the two accept rules that Weft adds to a FORWARD chain.
+/// One of the accept rules that Weft adds to a FORWARD chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Accept {
     /// Accepts packets that arrive from the bridge.
     FromBridge,
     /// Accepts packets to the bridge that belong to an established, related or DNATed connection.
     Replies,
+    /// Accepts all packets to the bridge.
+    ToBridge,
 }
 
 impl fmt::Display for Accept {
@@ -69,6 +72,7 @@ impl fmt::Display for Accept {
         f.write_str(match self {
             Self::FromBridge => "traffic from the bridge",
             Self::Replies => "replies to the bridge",
+            Self::ToBridge => "traffic to the bridge",
         })
     }
 }
@@ -144,8 +148,11 @@ impl ForwardChange {
 }
 
 impl Accept {
-    /// Both rules.
-    pub const ALL: [Self; 2] = [Self::FromBridge, Self::Replies];
+    /// All rules.
+    pub const ALL: [Self; 3] = [Self::FromBridge, Self::Replies, Self::ToBridge];
+    /// The rules of a host that announces no subnet, and of one that does.
+    pub(super) const USUAL: [Self; 2] = [Self::FromBridge, Self::Replies];
+    const OF_ANNOUNCER: [Self; 2] = [Self::FromBridge, Self::ToBridge];
 
     /// Returns the rule for nftables. Unless the chain [`is_native`](Self::is_native), `iptables-nft` can parse it too.
     pub(crate) fn rule(self, bridge: &BridgeName, is_native: bool) -> Rule {
@@ -161,6 +168,7 @@ impl Accept {
                 Expression::IsNot(vec![0; 4]),
             ],
             Self::Replies => vec![Expression::Meta(Meta::InterfaceOut), name, Expression::Established],
+            Self::ToBridge => vec![Expression::Meta(Meta::InterfaceOut), name],
         };
         expressions.extend([Expression::Counter, Expression::Accept]);
         Rule { expressions: expressions.into(), comment: mark(bridge).into() }
@@ -178,6 +186,7 @@ impl Accept {
         let mark = mark(bridge);
         let words = match self {
             Self::FromBridge => vec!["-i", bridge.as_str()],
+            Self::ToBridge => vec!["-o", bridge.as_str()],
             Self::Replies => {
                 vec!["-o", bridge.as_str(), "-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED,DNAT"]
             }
@@ -235,9 +244,10 @@ pub(crate) fn plan_forward(
     found: &BTreeMap<ForwardBackend, ForwardChain>,
 ) -> Vec<ForwardChange> {
     let mut changes = Vec::new();
+    let wanted = if rules.subnets.own.is_empty() { Accept::USUAL } else { Accept::OF_ANNOUNCER };
     for (&backend, chain) in found {
         let mut missing: BTreeSet<Accept> =
-            if rules.forwards(backend) && chain.matters() { Accept::ALL.into() } else { BTreeSet::new() };
+            if rules.forwards(backend) && chain.matters() { wanted.into() } else { BTreeSet::new() };
         let rules = &chain.rules;
         let end =
             rules.iter().position(|(_, found)| *found == RuleKind::DropsEverything).unwrap_or(rules.len());

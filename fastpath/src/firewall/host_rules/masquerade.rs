@@ -50,7 +50,7 @@ pub struct Masquerade {
     pub earlier: BTreeSet<IpNet>,
     /// Whether traffic from containers to external networks is masqueraded.
     pub outward: bool,
-    /// Whether packets that take a subnet route must be exempted, so that they keep their source.
+    /// Whether packets that take a subnet route must be exempted, because only their announcer may masquerade them.
     pub has_subnet_routes: bool,
     /// The addresses of the containers on this host. DNATed connections to these addresses are not masqueraded, so the
     /// containers see the real client address.

@@ -54,7 +54,11 @@ fn plan_policy(bridge: &BridgeName, desired: &HostRules, actual: &PolicyState) -
     for table in tables(bridge, None, desired, &Enforcement::default(), None) {
         let what = table.id.what;
         let found = actual.tables.get(what).and_then(|state| state.table.as_ref());
-        changes.extend((table.plan)(found).into_iter().map(|change| PolicyChange::Table(what, change)));
+        changes.extend(
+            (table.plan)(found, &crate::subnets::routing::HostRouting::default())
+                .into_iter()
+                .map(|change| PolicyChange::Table(what, change)),
+        );
     }
     changes.extend(plan_forward(desired, &actual.forward).into_iter().map(PolicyChange::Forward));
     changes
@@ -247,7 +251,7 @@ fn a_chain_that_drops_nothing_gets_nothing_and_one_that_became_so_is_cleared() {
 #[test]
 fn our_rules_come_after_those_of_others_and_before_one_that_drops_everything() {
     use RuleKind::{DropsEverything, Foreign, OtherBridge, Ours};
-    let [first, second] = Accept::ALL.map(|accept| Ours(Some(accept)));
+    let [first, second] = Accept::USUAL.map(|accept| Ours(Some(accept)));
     let desired_state = HostRules { forward: true, ..HostRules::default() };
     for (rules, expected) in [
         (vec![Foreign], vec![Foreign, first, second]),
@@ -272,7 +276,7 @@ prop_compose! {
         (any::<bool>(), vec(0usize..6, 0..8)),
         0..5,
     )) -> BTreeMap<ForwardBackend, ForwardChain> {
-        let [first, second] = Accept::ALL.map(|accept| RuleKind::Ours(Some(accept)));
+        let [first, second] = Accept::USUAL.map(|accept| RuleKind::Ours(Some(accept)));
         let kinds =
             [first, second, RuleKind::Ours(None), RuleKind::OtherBridge, RuleKind::Foreign, RuleKind::DropsEverything];
         let rules = |rules: Vec<usize>| rules.into_iter().map(|kind| kinds[kind]).collect::<Vec<_>>();
@@ -296,9 +300,9 @@ proptest! {
             let found = || chain.rules.iter().map(|(_, found)| *found);
             let ours: Vec<RuleKind> = found().filter(|found| matches!(found, RuleKind::Ours(_))).collect();
             let foreign = found().any(|found| matches!(found, RuleKind::Foreign | RuleKind::DropsEverything));
-            let count = if wanted && (chain.drops || foreign) { Accept::ALL.len() } else { 0 };
+            let count = if wanted && (chain.drops || foreign) { Accept::USUAL.len() } else { 0 };
             prop_assert_eq!(ours.len(), count);
-            prop_assert!(Accept::ALL.iter().all(|accept| count == 0 || ours.contains(&RuleKind::Ours(Some(*accept)))));
+            prop_assert!(Accept::USUAL.iter().all(|accept| count == 0 || ours.contains(&RuleKind::Ours(Some(*accept)))));
         }
         prop_assert_eq!(plan_policy(&BridgeName::default(), &desired_state, &actual), vec![]);
     }

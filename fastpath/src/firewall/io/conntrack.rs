@@ -1,4 +1,4 @@
-//! Deletes conntrack entries that a change to containers, published ports or VIPs has made stale (see `nat::stale`).
+//! Deletes conntrack entries that a change to containers, published ports, VIPs or subnet routes has made stale.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,7 +9,10 @@ use weft_nftables::{Conntrack, Flow, TableChange};
 
 use super::legacy;
 use crate::error::Error;
+use crate::firewall::host_rules::HostRules;
 use crate::nat::{Nat, Stale};
+use crate::subnets::Bypassing;
+use crate::subnets::routing::HostRouting;
 use crate::vip::DesiredVips;
 
 const ENTRY_COUNT: &str = "/proc/sys/net/netfilter/nf_conntrack_count";
@@ -27,6 +30,10 @@ pub struct ConntrackCleaner {
     rewritten: bool,
     /// Whether network policies have enabled conntrack since the last cleanup.
     began_tracking: bool,
+    /// The subnet routes at the last cleanup.
+    settled_routes: Bypassing,
+    /// Whether their table was missing since then.
+    lacked_subnet_rules: bool,
 }
 
 impl ConntrackCleaner {
@@ -37,6 +44,8 @@ impl ConntrackCleaner {
             settled_vips: None,
             rewritten: false,
             began_tracking: false,
+            settled_routes: Bypassing::default(),
+            lacked_subnet_rules: false,
         }
     }
 
@@ -60,12 +69,17 @@ impl ConntrackCleaner {
         self.began_tracking = true;
     }
 
+    pub(super) fn subnet_rules_created(&mut self) {
+        self.lacked_subnet_rules = true;
+    }
+
     /// Deletes the conntrack entries that have become stale since the last call. Call it after writing the nftables
     /// tables.
     ///
     /// # Errors
     /// Fails if the kernel rejects the request. The deletion is not retried, because the address may be reused by then.
-    pub async fn delete_stale(&mut self, nat: &Nat, vips: &DesiredVips) -> Result<(), Error> {
+    pub async fn delete_stale(&mut self, rules: &HostRules, routing: &HostRouting) -> Result<(), Error> {
+        let HostRules { nat, vips, subnets, .. } = rules;
         let mut stale = Stale::between(&self.settled, nat, std::mem::take(&mut self.rewritten));
         if std::mem::take(&mut self.began_tracking) {
             stale.get_or_insert_default().add_all_containers(nat);
@@ -79,17 +93,31 @@ impl ConntrackCleaner {
             vip_change = self.settled_vips.replace(vips.clone()).map(|before| (before, vips.clone()));
             stale = stale.or(vip_change.as_ref().map(|_| Stale::default()));
         }
+        let routes = Bypassing::new(subnets, routing);
+        let lacked_rules = std::mem::take(&mut self.lacked_subnet_rules) && !subnets.routes.is_empty();
+        let mut route_change = None;
+        if lacked_rules || routes != self.settled_routes {
+            self.settled_routes = routes.clone();
+            route_change = Some(subnets.clone());
+            stale.get_or_insert_default();
+        }
         let (Some(stale), Some(kernel)) = (stale.filter(|_| has_entries()), self.kernel.clone()) else {
             return Ok(());
         };
         let failed = |error: io::Error| {
             Error::kernel("stale conntrack entries (module nf_conntrack_netlink)", "delete", &error)
         };
-        let host =
-            if stale.needs_host_addresses() { host_addresses().map_err(failed)? } else { BTreeSet::new() };
+        let host = if lacked_rules || stale.needs_host_addresses() {
+            host_addresses().map_err(failed)?
+        } else {
+            BTreeSet::new()
+        };
         let is_stale = move |flow: &Flow| {
             stale.contains(flow, &host)
                 || vip_change.as_ref().is_some_and(|(before, now)| now.invalidates(before, flow))
+                || route_change.as_ref().is_some_and(|subnets| routes.predates_route(flow, subnets))
+                // Without its entry, a reply of this host would count as a connection of its own.
+                || lacked_rules && routes.predates_table(flow) && !host.contains(&flow.server.ip())
         };
         let deleting = tokio::task::spawn_blocking(move || kernel.delete(is_stale));
         let count = deleting.await.map_err(|error| failed(error.into()))?.map_err(failed)?;

@@ -19,7 +19,7 @@ use crate::names::{BRIDGE_BITS, BridgeName};
 use crate::vip::VipOwner;
 
 /// The priority of our routing rules. They precede the rules of VPNs, which would capture all external traffic.
-const PRIORITY: u32 = 678;
+pub(crate) const PRIORITY: u32 = 678;
 
 /// Writes a route and a rule for each mark, address and owner of that address. Removes the other ones whose mark has
 /// this `prefix`.
@@ -60,30 +60,35 @@ pub(crate) async fn converge(
     Ok(())
 }
 
-/// Returns (fwmark, is IPv4) for each routing rule with this prefix. A kernel without policy routing has no rules.
+/// Returns (fwmark, is IPv4) for each routing rule with this prefix.
 async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Error> {
     let mut marks = BTreeSet::new();
-    for version in [IpVersion::V4, IpVersion::V6] {
-        let rules = match all("routing rules", "list", || kernel.handle.rule().get(version.clone()).execute())
-            .await
-        {
-            Err(error) if error.is(&[libc::EOPNOTSUPP, libc::EAFNOSUPPORT]) => continue,
-            rules => rules?,
-        };
-        for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(PRIORITY))) {
-            for attribute in &rule.attributes {
-                if let RuleAttribute::FwMark(mark) = attribute
-                    && mark & BRIDGE_BITS == prefix
-                {
-                    marks.insert((*mark, rule.header.family == AddressFamily::Inet));
-                }
+    let rules = all_rules(kernel).await?;
+    for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(PRIORITY))) {
+        for attribute in &rule.attributes {
+            if let RuleAttribute::FwMark(mark) = attribute
+                && mark & BRIDGE_BITS == prefix
+            {
+                marks.insert((*mark, rule.header.family == AddressFamily::Inet));
             }
         }
     }
     Ok(marks)
 }
 
-fn family(is_ipv4: bool) -> AddressFamily {
+/// Returns the routing rules of both IP versions. A kernel without policy routing has none.
+pub(crate) async fn all_rules(kernel: &Kernel) -> Result<Vec<RuleMessage>, Error> {
+    let mut rules = Vec::new();
+    for version in [IpVersion::V4, IpVersion::V6] {
+        match all("routing rules", "list", || kernel.handle.rule().get(version.clone()).execute()).await {
+            Err(error) if error.is(&[libc::EOPNOTSUPP, libc::EAFNOSUPPORT]) => {}
+            found => rules.extend(found?),
+        }
+    }
+    Ok(rules)
+}
+
+pub(crate) fn family(is_ipv4: bool) -> AddressFamily {
     if is_ipv4 { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
@@ -108,7 +113,7 @@ fn any_route(table: u32, is_ipv4: bool) -> RouteMessage {
     route
 }
 
-fn route(table: u32, is_ipv4: bool, owner: VipOwner, bridge: u32) -> RouteMessage {
+pub(crate) fn route(table: u32, is_ipv4: bool, owner: VipOwner, bridge: u32) -> RouteMessage {
     let mut route = any_route(table, is_ipv4);
     (route.header.scope, route.header.protocol) = (RouteScope::Universe, RouteProtocol::Kernel);
     route.header.kind = match owner {

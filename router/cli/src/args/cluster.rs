@@ -166,7 +166,7 @@ pub(crate) struct Route {
     /// The host that may announce it: its nickname or its peer name
     #[arg(value_name = "PEER")]
     pub peer: Option<String>,
-    /// Withdraw the approval
+    /// Withdraw the route, also that of an admin or of a host that is gone
     #[arg(long, requires = "subnet")]
     pub remove: bool,
     #[command(flatten)]

@@ -53,6 +53,9 @@ pub(crate) struct Launch {
     /// Route between the cluster and the machines in these subnets through this host
     #[arg(long, value_name = "CIDR,...", env = "WEFT_ROUTED_SUBNETS", value_delimiter = ',')]
     pub routed_subnets: Vec<IpNet>,
+    /// Keep source addresses towards these subnets; their machines then need a return route
+    #[arg(long, env = "WEFT_NO_ROUTE_MASQUERADE", value_parser = switch)]
+    pub no_route_masquerade: bool,
     /// IPAM range for containers, the same on every host; 'none' disables IPAM
     #[arg(long, value_name = "CIDR", env = "WEFT_RANGE", default_value = "10.32.0.0/12")]
     pub range: Range,

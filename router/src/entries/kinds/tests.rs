@@ -28,6 +28,7 @@ const HOST_PORTS: &str = include_str!("../../../../tests/golden/0.1/entries/host
 const MTU: &str = include_str!("../../../../tests/golden/0.1/entries/mtu.txt");
 const ROUTES: &str = include_str!("../../../../tests/golden/0.1/entries/routes.txt");
 const LINKS: &str = include_str!("../../../../tests/golden/0.1/entries/links.txt");
+const ROUTE_CHOICE: &str = include_str!("../../../../tests/golden/0.1/entries/route-choice.txt");
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 /// Every golden file with entries.
 const FILES: [&str; 7] = [
@@ -37,6 +38,7 @@ const FILES: [&str; 7] = [
     MTU,
     ROUTES,
     LINKS,
+    ROUTE_CHOICE,
     MULTICAST,
     include_str!("../../../../tests/golden/0.1/entries/mesh.txt"),
 ];
@@ -242,8 +244,17 @@ fn the_mtu_entry_keeps_its_meaning() {
 #[test]
 fn the_entries_of_subnet_routes_keep_their_meaning() {
     let mut golden = Golden::parse(ROUTES);
-    golden.entry("routed-subnet", &(parse("192.0.2.0"), 24), &RoutedSubnet { is_cut_off: true });
+    golden.entry(
+        "routed-subnet",
+        &(parse("192.0.2.0"), 24),
+        &RoutedSubnet { reach: weft_fastpath::Reach::CutOff },
+    );
     golden.entry("route-approval", &(PEER, (parse("2001:db8::"), 64)), &RouteApproval);
+    golden.finish();
+    let mut golden = Golden::parse(ROUTE_CHOICE);
+    let id = (parse("192.0.2.0"), 24);
+    golden.entry("by-default-route", &id, &RoutedSubnet { reach: weft_fastpath::Reach::DefaultRoute });
+    golden.entry("route-withdrawal", &(PEER, id), &RouteWithdrawal);
     golden.finish();
 }
 

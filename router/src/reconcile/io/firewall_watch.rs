@@ -86,6 +86,8 @@ fn needed_traffic(networks: &[IpNet], is_gateway: bool, desired: &DesiredKernel)
         name_server: local.links.addresses.contains(&name_server.into()).then_some(name_server),
         netfilter: local.links.netfilter,
         published: local.rules.nat.is_public(),
+        is_confined: local.rules.subnets.is_confined,
+        subnets: local.rules.subnets.own.keys().copied().collect(),
         mesh: any_peer.map(|peer| (ports.mesh, peer)),
         sleeve: local.links.sleeve.and(any_peer).map(|peer| (ports.mesh, peer)),
         vxlan: over_vxlan.map(|peer| (ports.vxlan, peer)),

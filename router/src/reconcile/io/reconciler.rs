@@ -15,6 +15,7 @@ mod drops;
 mod entries;
 mod inspect;
 mod monitors;
+mod routing;
 mod tables;
 
 use std::net::IpAddr;
@@ -378,6 +379,7 @@ async fn apply(
     if changed.settings {
         writes_tables |= fastpath.firewall.update_saved_ruleset();
     }
+    writes_tables |= routing::observe(fastpath, desired, changed, status).await;
     if changed.address_sets && !writes_tables {
         // The full write reports the error.
         writes_tables = tables::write_address_sets(fastpath, desired).is_err();
@@ -410,6 +412,7 @@ async fn apply(
     if writes_tables {
         tables::grant_permits(fastpath, desired, status);
     }
+    routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
     correct_arp_caches(fastpath, desired, changed).await;
     discover_interfaces(fastpath, desired, changed, status).await;
     write_native(fastpath, desired, changed, status).await;
@@ -456,8 +459,8 @@ fn shares_have_changed(fastpath: &mut Fastpath, changed: &Changed) -> bool {
 
 /// Deletes the conntrack entries that contradict the current NAT rules.
 async fn delete_stale_flows(fastpath: &mut Fastpath, desired: &DesiredKernel) {
-    let rules = &desired.local.rules;
-    if let Err(error) = fastpath.firewall.conntrack.delete_stale(&rules.nat, &rules.vips).await {
+    let firewall = &mut fastpath.firewall;
+    if let Err(error) = firewall.conntrack.delete_stale(&desired.local.rules, &firewall.routing).await {
         tracing::warn!(%error, "failed to delete stale conntrack entries; connections may outlive their container");
     }
 }
@@ -515,7 +518,7 @@ async fn discover_interfaces(
 ) {
     let has_rules = desired.local.enforcement.has_tables()
         || desired.local.rules.vips.has_ingress_or_egress()
-        || !desired.local.rules.subnets.announcers.is_empty();
+        || !desired.local.rules.subnets.routes.is_empty();
     let needs_addresses = has_rules || fastpath.firewall.conntrack_limits().is_some();
     let discovery = &mut fastpath.discovery;
     if changed.links || (changed.settings && std::mem::take(&mut discovery.is_due)) {
@@ -581,8 +584,11 @@ async fn maintain_prerequisites(
         problems.set(Component::Routes, or_error(prerequisites.keep_routes(&needs).await));
     }
     if changed.settings || changed.links {
+        routing::keep_forwarding(fastpath, desired, &needs, problems).await;
         let warnings = fastpath.firewall.warnings();
-        problems
-            .set(Component::Settings, prerequisites.keep_settings(&needs).await.into_iter().chain(warnings));
+        problems.set(
+            Component::Settings,
+            fastpath.prerequisites.keep_settings(&needs).await.into_iter().chain(warnings),
+        );
     }
 }

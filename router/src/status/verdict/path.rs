@@ -250,10 +250,7 @@ impl<'a> Tracer<'a> {
         if leaving.denial.is_some() {
             return Ok(leaving);
         }
-        let sources = match self.source(dialled, from, host) {
-            Some(source) => vec![source],
-            None => self.distinct_sources(translated),
-        };
+        let sources = self.sources(dialled, from, host).unwrap_or_else(|| self.distinct_sources(translated));
         let doubt = "the source address that NAT gives the client";
         if sources.len() > PAIR_LIMIT {
             return unanimous([], doubt);
@@ -267,7 +264,35 @@ impl<'a> Tracer<'a> {
         Ok(outcome)
     }
 
-    /// Returns the source address with which a connection arrives at `target`; `None` if a router may change it.
+    /// Returns the source addresses with which a connection may arrive at `target`, by any announcer of its subnet or
+    /// without one; `None` if one is unknown.
+    fn sources(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<Vec<IpAddr>> {
+        let Overview { routes, containers, settings, .. } = self.overview;
+        let unrouted = self.source(dialled, from, target);
+        let may_take_route = match from {
+            Place::Host(_) => false,
+            Place::External => {
+                target.ports.on_link_with(dialled.client).is_none()
+                    && !routes.announcers_for(dialled.client).is_empty()
+            }
+            Place::Container(host) => {
+                let may_be_confined = host.name() != settings.me || containers.are_confined();
+                host.ports.on_link_with(dialled.server).is_none()
+                    || may_be_confined && !self.is_docker(dialled.client)
+            }
+        };
+        let announcers = if may_take_route { routes.announcers_for(dialled.server) } else { &[] };
+        if announcers.is_empty() {
+            return Some(vec![unrouted?]);
+        }
+        let routed = announcers.iter().map(|announcer| match *announcer == target.name() {
+            true => Some(dialled.client),
+            false => self.hosts.get(*announcer)?.ports.on_link_with(dialled.server),
+        });
+        routed.chain(unrouted.map(Some)).collect()
+    }
+
+    /// Returns the source address of a connection that takes no subnet route; `None` if a router may change it.
     fn source(&self, dialled: Connection, from: Place<'_>, target: &Host<'_>) -> Option<IpAddr> {
         let Overview { vips, network, .. } = self.overview;
         let on_link = |host: &Host<'_>| {

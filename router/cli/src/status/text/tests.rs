@@ -141,6 +141,7 @@ pub(crate) fn status() -> Status {
             network: None,
         }],
         exposed: vec![],
+        confined: false,
         container_drops: Vec::new(),
         drops: BTreeMap::from([(weft_api::DropReason::Oversized, 2), (weft_api::DropReason::NoPath, 10)]),
         bridge: "weft".to_owned(),
