@@ -1,5 +1,6 @@
 //! What any host does with the connections of a VIP, according to the records.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use weft_fastpath::nat::Protocol;
@@ -36,18 +37,19 @@ impl VipController {
         host: PeerName,
         (vip, protocol): (SocketAddr, Protocol),
         names: &NameIndex,
+        network: &Network,
     ) -> Option<Vec<(PeerName, SocketAddr)>> {
         let to = self.config.ingress.get(&(vip, protocol))?;
-        let mut serving = Vec::from_iter(names.called(&to.name));
-        serving.retain(|(peer, container)| container.is_backend() && (!to.is_local || *peer == host));
-        if serving.iter().any(|(_, container)| !container.named.unreachable) {
-            serving.retain(|(_, container)| !container.named.unreachable);
+        let site = |peer| &network.mesh.record(peer).unwrap_or(network.mesh.own_record()).site;
+        let mut by_rank: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (peer, container) in names.called(&to.name) {
+            let is_eligible = container.is_backend() && (!to.is_local || peer == host);
+            let address = container.named.addresses.iter().find(|own| own.is_ipv4() == vip.is_ipv4());
+            let Some(address) = address.filter(|_| is_eligible) else { continue };
+            let rank = (container.named.unreachable, site(peer) != site(host));
+            by_rank.entry(rank).or_default().push((peer, SocketAddr::new(*address, to.port)));
         }
-        let backends = serving.into_iter().filter_map(|(peer, container)| {
-            let address = container.named.addresses.iter().find(|own| own.is_ipv4() == vip.is_ipv4())?;
-            Some((peer, SocketAddr::new(*address, to.port)))
-        });
-        Some(backends.collect())
+        Some(by_rank.into_values().next().unwrap_or_default())
     }
 
     /// Returns the egress VIP of a container on the host with this record.

@@ -201,14 +201,15 @@ impl<'a> Tracer<'a> {
         let published = (SocketAddr::new(dialled.server, port.port), port.protocol);
         // Every host that could own the VIP translates the connections of its own clients.
         let could_own = |host: PeerName| {
-            let has_backend = vips.backends_on(host, published, names).is_some_and(|all| !all.is_empty());
+            let has_backend =
+                vips.backends_on(host, published, names, network).is_some_and(|all| !all.is_empty());
             vips.is_candidate(dialled.server, host) && (has_backend || !vips.is_local(published))
         };
         let own = from.host().filter(|host| could_own(host.name()));
         let Some(host) = own.or_else(|| self.hosts.get(owner?)) else {
             return Ok(vec![dropped(dialled, "the VIP has no owner")]);
         };
-        let Some(backends) = vips.backends_on(host.name(), published, names) else {
+        let Some(backends) = vips.backends_on(host.name(), published, names, network) else {
             return Ok(vec![dropped(dialled, "nothing is published at this port of the VIP")]);
         };
         if backends.is_empty() {
