@@ -38,11 +38,7 @@ fn enforcement(objects: &Objects, here: &[u8]) -> Enforcement {
         let addresses = [[10, 0, 0, *at].into()].into();
         (
             format!("wv{at}"),
-            Member {
-                other_ports: Vec::new(),
-                addresses,
-                endpoints: vec![u32::from(*at) - 1],
-            },
+            Member { other_ports: Vec::new(), addresses, endpoints: vec![u32::from(*at) - 1] },
         )
     };
     let members = here.iter().map(member).collect();

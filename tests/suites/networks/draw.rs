@@ -15,11 +15,11 @@ use crate::scenario::{
 const SEEDS_PER_DOCKER: u64 = 6;
 const CHANGES: usize = 3;
 
-pub(crate) fn scenario(seed: u64, routes: bool) -> Scenario {
+pub(crate) fn scenario(seed: u64) -> Scenario {
     let mut rng = StdRng::seed_from_u64(seed);
     let datapath = [Datapath::Fastpath, Datapath::Native, Datapath::Sleeve][rng.random_range(0..3)];
     let secret = datapath == Datapath::Sleeve || rng.random_bool(0.7);
-    let settings = Settings { salt: seed, datapath, secret, ipv6: rng.random(), routes };
+    let settings = Settings { salt: seed, datapath, secret, ipv6: rng.random() };
     let mut draw = Draw { rng, network: Network::new(settings), steps: Vec::new(), id: 0 };
 
     draw.add(1..=1, |draw| Step::Join(Host { docker: seed.is_multiple_of(SEEDS_PER_DOCKER), ..draw.host() }));

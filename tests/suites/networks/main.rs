@@ -10,8 +10,8 @@
 //! | `WEFT_SEED=7` | begins with this seed |
 //! | `WEFT_SEEDS=200` | tries this many |
 //! | `WEFT_JOBS=3` | runs this many at once |
-//! | `WEFT_ROUTES=1` | also draws subnet routes |
 //! | `WEFT_SECONDS=30` | waits this long for a flow to work |
+//! | `WEFT_HOLD=60` | keeps the hosts of a failure up for this many seconds |
 //! | `WEFT_SHRINK=0` | does not shrink the first failure |
 //! | `WEFT_SCENARIO=FILE` | runs this file instead of those in `scenarios` |
 
@@ -46,9 +46,8 @@ fn number<T: std::str::FromStr>(name: &str) -> Option<T> {
 
 #[test]
 fn generated_networks_keep_the_five_laws() -> Result<()> {
-    let routes = number("WEFT_ROUTES") == Some(1);
     let seeds = (number("WEFT_SEED").unwrap_or(1)..).take(number("WEFT_SEEDS").unwrap_or(6));
-    run_all(seeds.map(|seed| (format!("seed {seed}"), draw::scenario(seed, routes))).collect())
+    run_all(seeds.map(|seed| (format!("seed {seed}"), draw::scenario(seed))).collect())
 }
 
 #[test]
@@ -68,7 +67,7 @@ fn recorded_scenarios_keep_the_five_laws() -> Result<()> {
 
 #[test]
 fn a_printed_scenario_reads_back() -> Result<()> {
-    for scenario in (0..20).map(|seed| draw::scenario(seed, true)) {
+    for scenario in (0..20).map(draw::scenario) {
         ensure!(Scenario::parse(&scenario.to_string())? == scenario, "{scenario}");
     }
     Ok(())
@@ -111,17 +110,21 @@ fn run(scenario: &Scenario, limit: Duration) -> Result<Option<Failure>> {
             laws.take(&mut lab, step).with_context(|| format!("step {}, {step:?}", at + 1))?;
             if !laws.violations.is_empty() {
                 let scenario = Scenario { steps: scenario.steps[..=at].to_vec(), ..*scenario };
-                failure = Some(Failure { scenario, violations: laws.violations });
-                if let Some(s) = number("WEFT_HOLD") {
-                    println!("HOLD {} {}", fabric.home().display(), failure.as_ref().unwrap());
-                    weft_tests::deadline::pause(Duration::from_secs(s));
-                } // DEBUG
+                hold(fabric, failure.insert(Failure { scenario, violations: laws.violations }));
                 break;
             }
         }
         Ok(())
     })?;
     Ok(failure)
+}
+
+#[expect(clippy::print_stdout, reason = "for the person who inspects the hosts")]
+fn hold(fabric: &weft_tests::Fabric, failure: &Failure) {
+    if let Some(seconds) = number("WEFT_HOLD") {
+        println!("{failure}The hosts in {} stay up for {seconds} s.", fabric.home().display());
+        weft_tests::deadline::pause(Duration::from_secs(seconds));
+    }
 }
 
 struct Failure {

@@ -54,7 +54,7 @@ impl Network {
             }
             Step::Announce(new) => {
                 let is_able = host(new.host).is_some_and(|host| host.second_nic);
-                self.settings.routes && is_able && self.announcement(new.host).is_none()
+                is_able && self.announcement(new.host).is_none()
             }
             Step::Save(id) | Step::Disrupt(id, Disruption::Restart) => host(id).is_some(),
             Step::Disrupt(_, Disruption::Reinstall) if self.hosts.len() < 2 => false,

@@ -31,8 +31,6 @@ pub(crate) struct Settings {
     pub(crate) datapath: Datapath,
     pub(crate) secret: bool,
     pub(crate) ipv6: bool,
-    /// Whether subnets are announced, and hosts must forward nothing else between their LANs.
-    pub(crate) routes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

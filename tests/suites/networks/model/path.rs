@@ -85,7 +85,9 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
     let path = if direct.is_local {
         // The other ports of a VIP are not translated, so they count as external.
         Path { is_private: egress.is_none(), ..direct }
-    } else if let Some(routed) = by_announcer(network, own, flow.to).filter(|_| !host.is_on(lan)) {
+    } else if let Some(routed) =
+        by_announcer(network, own, flow.to).filter(|_| !host.is_on(lan) || !has_gateway)
+    {
         routed
     } else if let Some(egress) = egress {
         let mut path = Path::public(Address::Vip(egress.id, Lan::Front(egress.site)));
@@ -125,8 +127,7 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
         }
     }
     // Linux answers for each of its addresses on every NIC. A host that was a router before Weft stays one.
-    let is_router =
-        next_hop.forwards || next_hop.docker || flow.version == Version::V6 || !network.settings.routes;
+    let is_router = next_hop.forwards || next_hop.docker || flow.version == Version::V6;
     let has_route = flow.to.lan().is_some_and(|lan| is_public(lan) || next_hop.is_on(lan));
     (is_local(network, next_hop, flow.to) || (is_router && has_route))
         .then(|| Path::public(own).certain_if(false))
@@ -140,7 +141,8 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
         let announcer = network.host(announcement.host);
         if is_local(network, announcer, to) {
             path.sources.push(own);
-        } else if announcement.masquerade {
+        } else if announcement.masquerade || (own.is_overlay() && to != Address::Machine(lan)) {
+            // A host that runs Weft would send its reply to a container straight into the overlay.
             path.sources.push(Address::Nic(announcer.id, lan));
             path.is_masqueraded = true;
         } else {
