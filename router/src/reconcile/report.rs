@@ -24,6 +24,7 @@ pub enum Inspection {
 
 /// A report from the reconciler to the control plane.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most messages are the large one")]
 pub enum KernelReport {
     /// The status after an update or a resync.
     Applied(KernelStatus),

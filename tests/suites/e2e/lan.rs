@@ -134,10 +134,4 @@ impl Site {
         self.hosts[at].launch(&self.flags)?;
         host::settle(&mut self.hosts)
     }
-
-    /// The address that a host has on the bridge.
-    fn bridge_address(&self, at: usize) -> Result<IpAddr> {
-        let status = self.hosts[at].status()?;
-        Ok(host::first_address(status["exposed"][0].as_str().context("it has none")?)?.into())
-    }
 }

@@ -77,7 +77,7 @@ fn with_simpler_step(scenario: &Scenario, at: usize) -> Vec<Scenario> {
 fn a_scenario_shrinks_to_the_failing_step_and_what_that_needs() {
     let attaches = |scenario: &Scenario| scenario.steps.iter().any(|step| matches!(step, Step::Attach(_)));
     for seed in 0..20 {
-        let small = shrink(crate::draw::scenario(seed, true), attaches);
+        let small = shrink(crate::draw::scenario(seed), attaches);
         let [Step::Join(host), Step::Attach(container)] = small.steps[..] else { panic!("{small}") };
         assert!(!host.docker && !container.published && !small.settings.ipv6, "{small}");
     }

@@ -25,6 +25,7 @@ const SMALL: usize = 60;
 
 /// An operation of the workload.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "few operations are pending at once")]
 pub(super) enum Operation {
     /// A host founds the cluster, unless an election does.
     Found(HostId),

@@ -213,9 +213,9 @@ impl Supervisor {
 
     /// Asks the router for its health. Returns a verdict while it is on trial, and otherwise updates the probe.
     async fn check(&mut self, run: &mut Run) -> Result<Option<Verdict>> {
-        let obstacles = match timeout(TIMEOUT, self.router.call(Request::Health)).await {
-            Ok(Ok(Response::Done(obstacles))) => obstacles,
-            _ => return Ok(self.handle_outage("the router does not answer".to_owned())),
+        let answer = timeout(TIMEOUT, self.router.call(Request::Health)).await;
+        let Ok(Ok(Response::Done(obstacles))) = answer else {
+            return Ok(self.handle_outage("the router does not answer".to_owned()));
         };
         run.last_answer = Some(Instant::now());
         // The old plugin stays for as long as the old router may return. Otherwise pods do not wait for the trial.

@@ -185,11 +185,12 @@ fn noting_renewals(client: Client, renewed: Sender<Instant>) -> Client {
 
 /// Returns the API server's message, or else the innermost cause.
 fn describe(error: &Error) -> String {
-    match error {
-        Error::InitialListFailed(kube::Error::Api(status))
-        | Error::WatchStartFailed(kube::Error::Api(status)) => status.message.clone(),
-        _ => anyhow::Chain::new(error).next_back().map(ToString::to_string).unwrap_or_default(),
+    if let Error::InitialListFailed(kube::Error::Api(status))
+    | Error::WatchStartFailed(kube::Error::Api(status)) = error
+    {
+        return status.message.clone();
     }
+    anyhow::Chain::new(error).next_back().map(ToString::to_string).unwrap_or_default()
 }
 
 fn full_name(object: &impl Resource) -> String {

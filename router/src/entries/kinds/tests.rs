@@ -31,7 +31,7 @@ const LINKS: &str = include_str!("../../../../tests/golden/0.1/entries/links.txt
 const ROUTE_CHOICE: &str = include_str!("../../../../tests/golden/0.1/entries/route-choice.txt");
 const MULTICAST: &str = include_str!("../../../../tests/golden/0.1/entries/multicast.txt");
 /// Every golden file with entries.
-const FILES: [&str; 7] = [
+const FILES: [&str; 9] = [
     ROUTER,
     HOST_PORTS,
     REGISTRATION,

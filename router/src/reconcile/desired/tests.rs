@@ -1,5 +1,7 @@
 //! Compares the incremental changes of the desired state with the full computation.
 
+use std::net::Ipv4Addr;
+
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use weft_fastpath::{BridgeName, Uplink};

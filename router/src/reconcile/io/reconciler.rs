@@ -66,6 +66,7 @@ pub enum Job {
 
 /// A message from the reconciler.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most messages are the large one")]
 pub enum Answer {
     /// A report for the control plane.
     Report(KernelReport),
