@@ -21,11 +21,11 @@ THREADS ?= 10
 tests_in = $(basename $(notdir $(patsubst %/main.rs,%,$(wildcard $(1:=tests/*.rs) $(1:=tests/*/main.rs)))))
 PRODUCT := $(filter-out tests/%,$(dir $(wildcard */Cargo.toml */*/Cargo.toml)))
 ALL_SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = .*/\1/p' tests/Cargo.toml)
-# These three have targets of their own.
-SUITES := $(filter-out podman soak upgrade,$(ALL_SUITES))
+# These have targets of their own.
+SUITES := $(filter-out lints podman soak upgrade,$(ALL_SUITES))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
-QUICK_OTHERS := architecture layers policies problems
+QUICK_OTHERS := policies
 SLOW_ON_HOSTS := chaos cni e2e fault networks
 SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(SUITES))
 ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
@@ -82,14 +82,14 @@ test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, 
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 
 SCRIPTS = $$(git ls-files '*.sh') .ci/run packages/postinst packages/postrm packages/prerm tests/kernels/init tests/stand-ins/*
-check: setup-check ## format, vocabulary, lints, documentation, licences and bans
+check: setup-check ## format, lints, documentation, licences and bans
 	$(CARGO) fmt --all --check
-	tests/vocabulary.sh
 	shellcheck --severity=warning $(SCRIPTS)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --quiet --workspace --test '*' -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
+	$(CARGO) test --quiet $(TESTED) --test=lints
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
 

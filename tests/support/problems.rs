@@ -1,6 +1,6 @@
 //! Waits for a problem on a real host, and follows its remedy.
 //!
-//! `tests/suites/problems.rs` fails unless every code is passed to [`wait_problem`] or to a unit test's
+//! `tests/lints/problems.rs` fails unless every code is passed to [`wait_problem`] or to a unit test's
 //! `assert_problem`, and every code with commands to [`follow_remedy`]. Write the code in the call itself.
 
 use std::io::{Read as _, Write as _};
