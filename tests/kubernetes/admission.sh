@@ -80,19 +80,23 @@ eventually is_denied pod other "$peer"
 allowed pod own "$peer"
 allowed pod own "$available"
 allowed admin own '{"metadata": {"annotations": {"note": "a"}}}'
-denied pod other "$peer"
-denied pod other "$available"
-denied unbound own "$peer"
-denied pod own '{"metadata": {"labels": {"weft.dev/site": "b"}}}'
-denied pod own '{"metadata": {"labels": null}}'
-denied pod own '{"metadata": {"annotations": {"note": "b"}}}'
-denied pod own '{"metadata": {"annotations": null}}'
-denied pod own '{"metadata": {"finalizers": ["example.com/stay"]}}'
-denied pod own '{"metadata": {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "1"}]}}'
-denied pod own '{"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.9"}]}}'
-denied pod own '{"status": {"capacity": {"cpu": "999"}}}'
-denied pod own '{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}'
-denied pod own '{"status": {"conditions": null}}'
+
+other_nodes_and_fields_are_denied() {
+  denied pod other "$peer"
+  denied pod other "$available"
+  denied unbound own "$peer"
+  denied pod own '{"metadata": {"labels": {"weft.dev/site": "b"}}}'
+  denied pod own '{"metadata": {"labels": null}}'
+  denied pod own '{"metadata": {"annotations": {"note": "b"}}}'
+  denied pod own '{"metadata": {"annotations": null}}'
+  denied pod own '{"metadata": {"finalizers": ["example.com/stay"]}}'
+  denied pod own '{"metadata": {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "x", "uid": "1"}]}}'
+  denied pod own '{"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.9"}]}}'
+  denied pod own '{"status": {"capacity": {"cpu": "999"}}}'
+  denied pod own '{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}'
+  denied pod own '{"status": {"conditions": null}}'
+}
+other_nodes_and_fields_are_denied
 
 # The uninstaller works under the policy, and the policy is removed with the manifest.
 kubectl replace -f "$manifests/uninstall.yaml"

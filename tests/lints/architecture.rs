@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use cargo_metadata::{CargoOpt, Metadata, MetadataCommand};
+use regex::Regex;
 
 fn root() -> Result<&'static Path> {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the crate stands in the workspace")
@@ -52,13 +53,13 @@ impl Source {
     }
 }
 
-fn collect(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
+fn collect(dir: &Path, wanted: &str, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() && name != "target" && !name.starts_with('.') {
-            collect(&path, found)?;
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            collect(&path, wanted, found)?;
+        } else if path.extension().is_some_and(|extension| extension == wanted) {
             found.push(path);
         }
     }
@@ -68,7 +69,7 @@ fn collect(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 fn sources() -> Result<Vec<Source>> {
     let root = root()?;
     let mut paths = Vec::new();
-    collect(root, &mut paths)?;
+    collect(root, "rs", &mut paths)?;
     paths.sort();
     ensure!(paths.len() > 20, "only {} source files: looking in the wrong place", paths.len());
     let read = |path: PathBuf| {
@@ -299,20 +300,31 @@ fn the_docker_plugin_is_confined_like_the_router() -> Result<()> {
     none("weft-docker.service lacks", &missing.map(str::to_owned).collect::<Vec<_>>())
 }
 
-/// A test is named by the end of its file's path, or by the start of its function's name.
+/// The names of all `#[test]` functions, and of the shell functions in `tests/kubernetes`.
+fn test_functions() -> Result<Vec<String>> {
+    let rust = Regex::new(r"#\[(?:tokio::)?test\b.*\n(?:\s*#\[.*\n)*\s*(?:async )?fn (\w+)\(")?;
+    let shell = Regex::new(r"(?m)^(\w+)\(\) \{")?;
+    let mut names = Vec::new();
+    for source in sources()? {
+        names.extend(rust.captures_iter(&source.text).map(|found| found[1].to_owned()));
+    }
+    let mut scripts = Vec::new();
+    collect(&root()?.join("tests/kubernetes"), "sh", &mut scripts)?;
+    for script in scripts {
+        let text = std::fs::read_to_string(script)?;
+        names.extend(shell.captures_iter(&text).map(|found| found[1].to_owned()));
+    }
+    Ok(names)
+}
+
+/// A name may be shortened with `…`, if only one function begins that way.
 #[test]
-fn every_row_of_the_threat_model_names_a_test_that_exists() -> Result<()> {
-    let sources = sources()?;
+fn every_row_of_the_threat_model_names_a_test_function() -> Result<()> {
+    let functions = test_functions()?;
     let root = root()?;
-    let exists = |name: &str| {
-        let function = format!("fn {}", name.trim_end_matches('…'));
-        let path = format!("/{}", name.trim_end_matches(".rs"));
-        let files = [format!("{path}.rs"), format!("{path}/main.rs")];
-        let is_named = |one: &Source| {
-            files.iter().any(|file| one.path.ends_with(file))
-                || name.contains('_') && one.text.contains(&function)
-        };
-        root.join(name).is_file() || sources.iter().any(is_named)
+    let exists = |name: &str| match name.strip_suffix('…') {
+        Some(start) => functions.iter().filter(|function| function.starts_with(start)).count() == 1,
+        None => functions.iter().any(|function| function.as_str() == name),
     };
     let model = std::fs::read_to_string(root.join("docs/threat-model.md"))?;
     let tables =
@@ -326,7 +338,7 @@ fn every_row_of_the_threat_model_names_a_test_that_exists() -> Result<()> {
         !promises_nothing && (names.is_empty() || !names.into_iter().all(exists))
     };
     none(
-        "these rows name no test, or a missing one",
+        "these rows name no test function, or a missing or ambiguous one",
         &rows.into_iter().filter(lacks_test).map(str::to_owned).collect::<Vec<_>>(),
     )
 }
