@@ -189,7 +189,7 @@ e2e-soak: build-release setup-test ### five routers for an hour under churn; mem
 	  $(RUN_TESTS) --test=soak -- --nocapture
 
 # WEFT_BASELINE=v0.1.0: another commit than that of tests/upgrade/baseline.
-e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/upgrading.md
+e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolled back, under traffic; docs/protocol.md
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --test upgrade
 	baseline=$$(tests/upgrade/baseline.sh) && \
 	  WEFT_BASELINE_BIN=$$baseline/bin $(RUN_TESTS) --test=upgrade -- --test-threads=1 $(ONLY)
@@ -252,7 +252,7 @@ measured: build-release
 	$(CARGO) build --quiet $(TESTED) --bin bench
 
 # ONLY=sleeve,cni: some rows. ROUNDS=12: how many samples of each.
-bench: measured ### throughput and latency against kernel VXLAN and WireGuard; docs/performance.md
+bench: measured ### throughput and latency against kernel VXLAN and WireGuard; docs/benchmarks.md
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench clock only=$(ONLY) rounds=$(ROUNDS)
 
@@ -267,7 +267,7 @@ bench-internet: measured ### lossy, high-latency links, against wireguard-go and
 	@tests/bench/peers.sh $(TARGET)/bench
 	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
-# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/scalability.md has all variables.
+# HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all variables.
 bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails if it grows with the cluster or misses a target
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
 	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/as-root.sh"' \

@@ -1,4 +1,4 @@
-//! Benchmarks of this build against kernel VXLAN and WireGuard. `docs/performance.md` explains the method.
+//! Benchmarks of this build against kernel VXLAN and WireGuard. `docs/benchmarks.md` explains the method.
 //!
 //! Each [`system`] connects two containers on a [`stage`], and [`traffic`] takes samples there. Four commands use them:
 //!

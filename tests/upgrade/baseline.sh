@@ -37,7 +37,7 @@ commit=$(git rev-parse --verify --quiet "$name^{commit}") ||
 changed=$(git diff --name-status --no-renames --diff-filter=a "$commit" -- tests/golden)
 [ -z "$changed" ] ||
   fail "These golden files were changed or deleted since the baseline $name:" "$changed" \
-    "Routers of that version still read and write them. Restore them, and add new files instead: see docs/upgrading.md."
+    "Routers of that version still read and write them. Restore them, and add new files instead: see docs/protocol.md."
 
 directory=$target/baseline/$commit
 [ -d "$directory/bin" ] || build "$commit" "$directory" >&2

@@ -1,4 +1,4 @@
-//! `make bench-scale`: what a full and busy cluster costs one router. `docs/scalability.md` explains the method.
+//! `make bench-scale`: what a full and busy cluster costs one router. `docs/benchmarks.md` explains the method.
 //!
 //! ```text
 //!  real (cluster.rs)                             scripted, in one namespace
@@ -82,7 +82,7 @@ impl Settings {
                 Some(("mode", names)) => settings.modes = choose(names, &MODES)?,
                 Some(("only", names)) => settings.measurements = choose(names, &settings.measurements)?,
                 Some(("seconds", count)) => settings.seconds = Some(number(count, 1, 3600)?),
-                _ => bail!("unknown argument `{argument}`; docs/scalability.md lists the variables"),
+                _ => bail!("unknown argument `{argument}`; docs/benchmarks.md lists the variables"),
             }
         }
         Ok(settings)
