@@ -17,7 +17,7 @@ pub(crate) mod visits;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use weft_tests::{Container, Fabric, Host, deadline, host};
 
 use visits::Greeter;
