@@ -55,6 +55,7 @@ fn external_changes_are_reverted_with_a_minimal_plan() {
             LinkMessageBuilder::<LinkBridge>::new("weft")
                 .mcast_snooping(true)
                 .no_linklocal_learn(false)
+                .group_fwd_mask(0)
                 .build(),
         ] {
             links.change(message).execute().await.unwrap();

@@ -95,6 +95,8 @@ fn a_pod_reaches_external_hosts_masqueraded_once_its_host_forwards() -> Result<(
         let mut iptables = Command::new("ip6tables");
         host.netns().execute(iptables.args(["-P", "FORWARD", "DROP"]), "", SOON)?.success("ip6tables")?;
         wait_reaches(container.netns(), world, SOON)?;
+        wait_reaches(outside.netns(), pod, SOON)?;
+        outside.netns().ip("route replace fd00:32::/96 via fd99::1 src fd99::8")?;
         ensure!(!reaches(outside.netns(), pod)?, "any client reaches a pod through a chain that drops");
         Ok(())
     })

@@ -9,7 +9,10 @@ use crate::status::counters::on_demand;
 use crate::status::io::http::metrics::encode;
 
 /// A line has the name, the type and the labels of a metric.
-const GOLDEN: [&str; 1] = [include_str!("../../../../tests/golden/0.1/metrics/router.txt")];
+const GOLDEN: [&str; 2] = [
+    include_str!("../../../../tests/golden/0.1/metrics/router.txt"),
+    include_str!("../../../../tests/golden/0.1/metrics/crashes.txt"),
+];
 const RESPONSES: &str = include_str!("../../../../tests/golden/0.1/api/responses.jsonl");
 
 /// Returns a page on which every metric has a sample.
