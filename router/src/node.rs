@@ -583,6 +583,7 @@ impl Node {
     fn send_record(&mut self, now: Instant) -> bool {
         let (mesh, in_kernel) = (&mut self.peers.network.mesh, self.updates.policy_hash());
         self.local.denials.publish(mesh, now);
+        self.local.policies.publish_host_ports(!self.local.routes.plan().routes.is_empty(), mesh, now);
         self.local.policies.publish(in_kernel, self.durability.is_saved(), mesh, now);
         if self.durability.is_saved() {
             self.peers.addresses.publish_saved(&mut self.peers.network.mesh, now);

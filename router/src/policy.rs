@@ -87,7 +87,8 @@ pub(crate) struct PolicyEngine {
     docker_ports: BTreeMap<String, Vec<String>>,
     /// This host's addresses and published ports, and whether our record may have others.
     host_ports: HostPorts,
-    has_new_host_ports: bool,
+    /// Whether there were subnet routes when the host ports were published; `None` if they have changed since.
+    host_ports_published: Option<bool>,
     /// Whether the kernel has the rules for the saved policies, and gossip has yet to deliver the remote containers that
     /// they name. Rules computed without those would interrupt allowed connections.
     may_inherit: bool,
@@ -265,6 +266,19 @@ impl PolicyEngine {
             .any(|peer| mesh.has_session(peer.name) && PolicyState::of(peer).known == Some(self.hash))
     }
 
+    /// Publishes the host's addresses while there are policies or subnet routes, and its ports while there are policies.
+    pub(crate) fn publish_host_ports(&mut self, has_routes: bool, mesh: &mut Mesh, now: Instant) {
+        if self.host_ports_published.replace(has_routes) == Some(has_routes) {
+            return;
+        }
+        let entry = if self.is_empty() {
+            has_routes.then(|| HostPorts::new(&[], &self.docker_ports, &self.others).truncated())
+        } else {
+            Some(self.host_ports.truncated())
+        };
+        mesh.set(&(), entry.as_ref(), now);
+    }
+
     /// Updates our record. `in_kernel` is the hash that the reconciler has reported. It is published only once the policies
     /// are on disk too, so that a crash cannot take them back.
     pub(crate) fn publish(
@@ -274,10 +288,6 @@ impl PolicyEngine {
         mesh: &mut Mesh,
         now: Instant,
     ) {
-        if std::mem::take(&mut self.has_new_host_ports) {
-            let entry = (!self.is_empty()).then(|| self.host_ports.truncated());
-            mesh.set(&(), entry.as_ref(), now);
-        }
         let in_kernel = in_kernel.filter(|_| self.applied.are_readable());
         let is_final = in_kernel.is_none_or(|hash| is_saved && hash == self.hash);
         let state = PolicyState {
@@ -345,6 +355,7 @@ impl PolicyEngine {
         let changed = self.others != *others;
         if changed {
             self.others = others.clone();
+            self.host_ports_published = None;
             self.containers_changed();
         }
         changed
@@ -506,7 +517,7 @@ impl PolicyEngine {
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
         self.host_ports = HostPorts::new(&workloads.here, &self.docker_ports, &self.others);
-        self.has_new_host_ports = true;
+        self.host_ports_published = None;
         self.egress_version += 1;
         self.moves = 0;
         self.changed = false;

@@ -22,6 +22,7 @@ use weft_gossip::{Mesh, PeerName, Record};
 
 use crate::config::Settings;
 use crate::peers::network::Network;
+use crate::policy::host_ports::HostPorts;
 use crate::vip::PlanContext;
 use admission::Objection;
 use entries::{RouteApproval, RouteWithdrawal, RoutedSubnet, id_of, subnet_of};
@@ -66,6 +67,7 @@ struct PeerInputs {
     is_gateway: bool,
     is_admin: bool,
     advertised: Vec<SocketAddr>,
+    nics: BTreeSet<IpNet>,
     bridge: BTreeSet<IpAddr>,
 }
 
@@ -78,6 +80,7 @@ impl PeerInputs {
             is_gateway: record.gateway.is_some(),
             is_admin: network.mesh.is_admin(peer),
             advertised: record.addresses(),
+            nics: record.entries.get::<HostPorts>(&()).readable().unwrap_or_default().addresses,
             bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
         })
     }
@@ -386,7 +389,11 @@ impl Routes {
             ranges,
             // A member could claim any address, and so take it out of the overlay.
             neighbours: site_addresses(mesh, &far, |peer| peer == me || mesh.is_admin(peer)),
-            peers: site_addresses(mesh, own, |_| !self.settings.kernel.route_masquerade),
+            peers: if self.settings.kernel.route_masquerade {
+                BTreeSet::new()
+            } else {
+                self.peer_addresses(mesh)
+            },
             is_confined: containers.are_confined(),
             masquerades: self.settings.kernel.route_masquerade,
             is_uniform: is_uniform(&self.settings),
@@ -407,6 +414,16 @@ impl Routes {
             }
         }
         plan
+    }
+
+    /// Returns the addresses that the hosts of this site have in this host's subnets.
+    fn peer_addresses(&self, mesh: &Mesh) -> BTreeSet<IpAddr> {
+        let own = &self.settings.kernel.routed_subnets;
+        let peers = self.inputs.values().filter(|peer| peer.announcer.site == mesh.own_record().site);
+        let addresses = peers.flat_map(|peer| {
+            peer.advertised.iter().map(SocketAddr::ip).chain(peer.nics.iter().map(IpNet::addr))
+        });
+        addresses.filter(|address| own.iter().any(|subnet| subnet.contains(address))).collect()
     }
 
     /// Returns the routes in use, for `weft status`.

@@ -74,7 +74,9 @@ impl Laws {
 
     /// Takes a step, and records the violations that show during it.
     pub(crate) fn take(&mut self, lab: &mut Lab<'_>, step: &Step) -> Result<()> {
-        if !matches!(step, Step::Check | Step::Join(_) | Step::Publish(_) | Step::Announce(_)) {
+        // Without masquerade, machines need a return route, also for the announcer's own containers.
+        let is_plain_route = matches!(step, Step::Announce(announcement) if announcement.masquerade);
+        if !is_plain_route && !matches!(step, Step::Check | Step::Join(_) | Step::Publish(_)) {
             self.kept.clear();
         }
         lab.take(step, &mut |lab| {

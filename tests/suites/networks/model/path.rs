@@ -82,12 +82,12 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         .egress
         .iter()
         .find(|egress| egress.service == client.service && egress.version == flow.version);
+    let announcement = network.announcements_of(lan).find(|announcement| announcement.host == host.id);
+    let takes_route = !host.is_on(lan) || !has_gateway || announcement.is_some();
     let path = if direct.is_local {
         // The other ports of a VIP are not translated, so they count as external.
         Path { is_private: egress.is_none(), ..direct }
-    } else if let Some(routed) =
-        by_announcer(network, own, flow.to).filter(|_| !host.is_on(lan) || !has_gateway)
-    {
+    } else if let Some(routed) = by_announcer(network, own, flow.to).filter(|_| takes_route) {
         routed
     } else if let Some(egress) = egress {
         let mut path = Path::public(Address::Vip(egress.id, Lan::Front(egress.site)));
@@ -99,11 +99,7 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         }
         Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
     } else {
-        let mut path = Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? };
-        if network.announcements_of(lan).any(|announcement| !announcement.masquerade) {
-            path.sources.push(own);
-        }
-        path
+        Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? }
     };
     Some(path.certain_if(has_gateway))
 }
