@@ -240,6 +240,14 @@ impl SubnetRules<'_> {
             branch("to the overlay", is_ours(Meta::GroupOut), "inbound"),
             branch("to a subnet of this host", is_mark(mark(self.bridge, HERE)), "deliver"),
         ];
+        // A new host has no route to the containers until its bridge has an address.
+        for range in &self.subnets.ranges {
+            let subnets =
+                self.subnets.own.keys().filter(|subnet| subnet.addr().is_ipv4() == range.addr().is_ipv4());
+            rules.extend(
+                subnets.map(|subnet| drop(DropReason::WrongInterface, [from(*subnet), to(*range)].concat())),
+            );
+        }
         for subnet in self.subnets.own.keys() {
             let reply = [is_ours(Meta::GroupIn), is_reply(), to(*subnet)];
             rules.push(branch("reply to a subnet of this host", reply.concat(), "deliver"));
