@@ -60,6 +60,8 @@ pub struct OwnedVip {
 pub struct Backend {
     /// The container's address and port.
     pub address: SocketAddr,
+    /// Whether the container runs on this host.
+    pub is_local: bool,
     /// Whether the backend's replies always return through this host, so that the client's source address can be
     /// preserved. Otherwise SNAT is applied.
     pub sees_client: bool,

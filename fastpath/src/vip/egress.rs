@@ -174,10 +174,14 @@ fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
 
 /// Matches a packet that another host has routed here, and that would leave by a NIC.
 fn from_another_host() -> Vec<Expression> {
-    let from_a_bridge =
-        [is_ethernet(), ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1])].concat();
     let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
-    [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut), from_a_bridge, begins, is_not_dnat()].concat()
+    [is_not_ours(Meta::GroupOut), is_routed_here(), begins, is_not_dnat()].concat()
+}
+
+/// Matches a packet that another host has routed here through the overlay.
+pub(super) fn is_routed_here() -> Vec<Expression> {
+    let from_a_bridge = ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1]);
+    [is_ours(Meta::GroupIn), is_ethernet(), from_a_bridge].concat()
 }
 
 pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {

@@ -21,6 +21,9 @@
 //! A client keeps its source address only if the backend's replies return through this host anyway. Otherwise the
 //! connection gets the label and is masqueraded.
 //!
+//! `br_netfilter` bridges a packet after DNAT, and the bridge passes nothing from one uplink to another. So a connection
+//! that another host has routed here goes over the LAN to the owner, or on the owner to a backend on that host.
+//!
 //! The owner closes a VIP's other ports twice: in `prerouting` and `output` against ports that containers publish on all
 //! addresses of the host, and in `input` against the host's own sockets.
 //!
@@ -37,6 +40,7 @@ use weft_nftables::{
 };
 use weft_problem::DropReason;
 
+use super::egress::is_routed_here;
 use super::{Backend, DesiredVips};
 use crate::drops::drop;
 use crate::names::{BridgeName, table_name};
@@ -114,6 +118,9 @@ fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool)
     let (mut table, mut prerouting, mut output) = (Table::default(), Vec::new(), Vec::new());
     for ((address, protocol), backends) in &vips.ingress {
         let (name, to_it) = (chain_name(*address, *protocol), is_for(*address, *protocol));
+        let routed = [to_it.clone(), is_routed_here(), vec![goto(&format!("{name}-routed"))]];
+        prerouting.push(rule("from another host", routed.concat()));
+        table.chains.insert(format!("{name}-routed"), routed_chain(&name, *protocol, backends));
         prerouting
             .push(rule("from a container", [to_it.clone(), is_ours(Meta::GroupIn), set_label()].concat()));
         prerouting.push(rule("from anywhere", [to_it.clone(), vec![goto(&name)]].concat()));
@@ -124,6 +131,19 @@ fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool)
     table.chains.insert("prerouting".to_owned(), Hook::Prerouting.nat(priority, prerouting));
     table.chains.insert("output".to_owned(), Hook::Output.nat(priority, output));
     table
+}
+
+/// Builds the chain for the connections that another host has routed here. The chain `all` has every backend.
+fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
+    let is_elsewhere = Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
+    let mut rules = vec![accept("to the owner", is_elsewhere), rule("masquerade", set_label())];
+    let local: Vec<Backend> = backends.iter().copied().filter(|backend| backend.is_local).collect();
+    if local.is_empty() {
+        rules.push(rule("to another host", vec![goto(all)]));
+    } else {
+        rules.extend(round_robin(protocol, &local));
+    }
+    Chain { base: None, rules }
 }
 
 /// Returns the round-robin DNAT rules. With three backends, the first gets every third connection, the second gets half

@@ -183,6 +183,7 @@ impl VipController {
         let local = |one: &Attachment| {
             Some(Backend {
                 address: at(context.containers.all_addresses(one))?,
+                is_local: true,
                 sees_client: self.sees_client(published, one, context),
                 needs_router: false,
             })
@@ -203,6 +204,7 @@ impl VipController {
             let needs_router = !context.network.is_reached_by_kernel(peer);
             backends.extend(at(one.named.addresses.iter().copied().collect()).map(|address| Backend {
                 address,
+                is_local: false,
                 sees_client: false,
                 needs_router,
             }));

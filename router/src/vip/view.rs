@@ -170,7 +170,8 @@ impl VipController {
     pub(crate) fn host_findings(&self, context: &PlanContext<'_>) -> Vec<Finding> {
         let local = self.local_backends().into_iter();
         let hidden = local.filter_map(|(vip, name)| self.hidden_client_problem(vip, name, context));
-        let mut lines: Vec<Finding> = hidden.map(Finding::from).collect();
+        let mut lines: Vec<Finding> =
+            hidden.chain(self.routed_client_problems()).map(Finding::from).collect();
         for (address, users) in self.config.egress_users(context.containers) {
             for user in users.into_iter().filter(|user| user.lacks_default_route()) {
                 let name = user.name();
@@ -181,6 +182,22 @@ impl VipController {
             }
         }
         lines
+    }
+
+    /// Checks that this host has a backend for each VIP that it owns, if other hosts route the VIP's clients here.
+    fn routed_client_problems(&self) -> impl Iterator<Item = Problem> {
+        let kernel = &self.plan.kernel;
+        let is_routed =
+            |vip: &IpAddr| self.settings.kernel.routed_subnets.iter().any(|subnet| subnet.contains(vip));
+        let ports =
+            kernel.ingress.iter().filter(|(_, all)| !all.is_empty() && !all.iter().any(|one| one.is_local));
+        let mut vips: BTreeSet<IpAddr> = ports.map(|((port, _), _)| port.ip()).collect();
+        vips.retain(|vip| kernel.owned.contains_key(vip) && is_routed(vip));
+        vips.into_iter().map(|vip| {
+            let text = format!("VIP {vip} has no backend on this host, so clients that come by its subnet route may get no answer");
+            let remedy = "run a backend on this host, or let those clients connect to the service's name";
+            Problem::warning(Code::VipWithoutBackend, vip, text, remedy)
+        })
     }
 
     /// Checks that the owner of a VIP with a `--local` port has a backend.

@@ -92,7 +92,8 @@ impl Model<'_> {
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
             // `docker-proxy` answers a datagram from whichever address the host's routes prefer.
             let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
-            let is_certain = path.is_certain && server.is_certain && is_answered;
+            let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
+            let is_certain = path.is_certain && is_chosen && is_answered;
             let verdict = match path.sources.iter().filter(|source| passes(source)).count() {
                 0 if is_certain => Verdict::Denied,
                 0 => Verdict::Forbidden,
@@ -140,6 +141,14 @@ impl Model<'_> {
             Server { party: Party::Container(backend.id), port: PORTS[0], is_certain }
         };
         replicas().map(server).collect()
+    }
+
+    /// Whether a backend is sure to run on the VIP's owner: its host is on the LAN, and no other has ever had a backend.
+    fn is_on_the_owner(&self, server: &Server) -> bool {
+        let (Party::Container(id), Some(lan)) = (server.party, self.flow.to.lan()) else { return false };
+        let Container { host, service, .. } = self.network.container(id);
+        let mut all = self.network.containers.iter().chain(&self.network.detached);
+        self.network.host(host).is_on(lan) && all.all(|other| other.service != service || other.host == host)
     }
 
     /// Returns the server if the flow is for a port that Docker publishes.

@@ -13,6 +13,7 @@ pub(crate) struct Network {
     /// In the order in which they have joined.
     pub(crate) hosts: Vec<Host>,
     pub(crate) containers: Vec<Container>,
+    pub(crate) detached: Vec<Container>,
     pub(crate) policies: Vec<Policy>,
     pub(crate) vips: Vec<Vip>,
     pub(crate) egress: Vec<Egress>,
@@ -25,6 +26,7 @@ impl Network {
             settings,
             hosts: Vec::new(),
             containers: Vec::new(),
+            detached: Vec::new(),
             policies: Vec::new(),
             vips: Vec::new(),
             egress: Vec::new(),
@@ -67,7 +69,9 @@ impl Network {
         match step.clone() {
             Step::Join(host) => self.hosts.push(host),
             Step::Attach(container) => self.containers.push(container),
-            Step::Detach(id) => self.containers.retain(|container| container.id != id),
+            Step::Detach(id) => {
+                self.detached.extend(self.containers.extract_if(.., |container| container.id == id))
+            }
             Step::Apply(policy) => self.policies.push(policy),
             Step::Remove(id) => self.policies.retain(|policy| policy.id != id),
             Step::Publish(vip) => self.vips.push(vip),

@@ -14,6 +14,8 @@ pub(super) struct Path {
     /// Whether the flow uses only the overlay and the LANs at its ends.
     pub(super) is_private: bool,
     pub(super) is_masqueraded: bool,
+    /// Whether the overlay may bring the flow to a VIP's owner, which then promises only its own backends.
+    pub(super) may_end_at_owner: bool,
 }
 
 impl Path {
@@ -24,6 +26,7 @@ impl Path {
             is_local: false,
             is_private: true,
             is_masqueraded: false,
+            may_end_at_owner: false,
         }
     }
 
@@ -94,8 +97,7 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         // The owner of the egress IP may itself be the destination.
         if network.hosts.iter().any(|owner| owner.site == egress.site && is_local(network, *owner, flow.to)) {
             path.sources.push(own);
-            // A documented limit: it cannot pass the connection on to a backend on another host.
-            path.is_certain = !matches!(flow.to, Address::Vip(..));
+            path.may_end_at_owner = matches!(flow.to, Address::Vip(..));
         }
         Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
     } else {
@@ -137,6 +139,12 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
         let announcer = network.host(announcement.host);
         if is_local(network, announcer, to) {
             path.sources.push(own);
+            if matches!(to, Address::Vip(..)) {
+                path.sources.push(Address::Nic(announcer.id, lan));
+                path.is_certain &= announcement.masquerade || own.is_overlay();
+                path.is_masqueraded = true;
+                path.may_end_at_owner = true;
+            }
         } else if announcement.masquerade || (own.is_overlay() && to != Address::Machine(lan)) {
             // A host that runs Weft would send its reply to a container straight into the overlay.
             path.sources.push(Address::Nic(announcer.id, lan));
