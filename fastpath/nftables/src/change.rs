@@ -116,11 +116,10 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
     for change in changes.iter().cloned() {
         match change {
             TableChange::Create { what, mut table, summary } => {
-                // A chain that a map jumps to must exist, so only its rules wait.
-                let targets = map_targets(&table);
+                // Maps and other chains may jump to a regular chain, so only its rules wait.
                 let late = table.chains.extract_if(.., |_, chain| chain.takes_effect());
                 let (emptied, chains): (BTreeMap<_, _>, _) =
-                    late.partition(|(name, _)| targets.contains(name));
+                    late.partition(|(_, chain)| chain.base.is_none());
                 table.chains.extend(emptied.keys().map(|name| (name.clone(), Chain::default())));
                 before.push(TableChange::Create { what, table, summary });
                 now.push(TableChange::Extend { what, chains, sets: BTreeMap::new() });
@@ -138,14 +137,6 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
         }
     }
     [before, now, after]
-}
-
-/// Returns the names of the chains that the verdict maps of a table jump to.
-fn map_targets(table: &Table) -> BTreeSet<String> {
-    let elements = table.sets.values().flat_map(|set| set.elements.iter());
-    elements
-        .filter_map(|element| if let Element::Chain(_, name) = element { Some(name) } else { None })
-        .collect()
 }
 
 /// Displays the first [`SHOWN`] elements and a count of the rest.
