@@ -186,10 +186,11 @@ fn what_belongs_to_others_is_reported_with_a_command_that_helps() -> Result<()> 
         ensure!(follow_remedy(host, Code::Sysctl)?.subject == "net.ipv6.conf.all.forwarding");
         site.run("ip address add 192.0.2.9/24 dev weft")?;
         follow_remedy(host, Code::ForeignAddress)?;
-        for (damage, name) in
-            [("", "all.arp_ignore=2"), ("ip address add 192.0.2.9/24 dev vpn0;", "vpn0.forwarding=0")]
-        {
-            site.run(&format!("{damage} sysctl -w net.ipv4.conf.{name}"))?;
+        site.run("ip address add 192.0.2.9/24 dev vpn0")?;
+        let forwards = || Ok(site.run("grep 1 /proc/sys/net/ipv4/conf/vpn0/forwarding").is_ok());
+        deadline::until_true("the new NIC forwards", LIMIT, forwards)?;
+        for name in ["all.arp_ignore=2", "vpn0.forwarding=0"] {
+            site.run(&format!("sysctl -w net.ipv4.conf.{name}"))?;
             follow_remedy(host, Code::Sysctl)?;
             site.works()?;
         }

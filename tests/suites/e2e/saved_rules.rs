@@ -69,10 +69,7 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
         apply(fabric, host, &format!("{WEB}{MORE_RULES}"))?;
         // A denied packet adds elements to the dynamic sets.
         ensure!(!reaches(far.netns(), web.address())?, "the policy is not in force");
-        let saved = wait_rules(
-            host,
-            &["weftviasleeve", "weftegress", "weftsubnets", "confirmed,dnat", "flags owner"],
-        )?;
+        let saved = wait_rules(host, &["weftviasleeve", "weftegress", "weftsubnets", "flags owner"])?;
         check_saved_ruleset(host.netns())?;
 
         std::fs::write(&file, &saved)?;
@@ -99,9 +96,10 @@ fn a_stale_copy_loads_and_is_replaced() -> Result<()> {
 fn the_rules_of_native_routing_load() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
+        nft(hosts[0].netns(), FORWARD)?;
         mesh(&mut hosts, &["--native-routing", "eth0"])?;
         // The map of next hops gets an element for the peer's VXLAN device.
-        let saved = wait_rules(&hosts[0], &["fwd to", " . 0x677"])?;
+        let saved = wait_rules(&hosts[0], &["fwd to", " . 0x677", "confirmed,dnat"])?;
         let booted = fabric.host("booted")?;
         // Linux before 6.16 needs the device of each hook.
         booted.netns().ip("link add weft-vx type bridge")?;

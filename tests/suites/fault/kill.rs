@@ -86,7 +86,7 @@ impl Bare {
 /// The words of the host's nftables ruleset, ignoring order, counters, and the links and addresses of containers.
 fn filter(host: &Host, of_containers: &BTreeSet<String>) -> Result<Vec<String>> {
     let mut rules = host.netns().filters()?;
-    for set in ["local", "ports", "macs", "addresses4", "addresses6"] {
+    for set in ["local", "ports", "macs", "addresses4", "addresses6", "ndp_macs", "ndp_targets"] {
         if let Some(begin) = rules.find(&format!("set {set} {{")) {
             let end = rules[begin..].find("\n\t}").context("a set has an end")?;
             rules.replace_range(begin..begin + end, "");

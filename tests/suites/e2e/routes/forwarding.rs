@@ -86,6 +86,7 @@ fn an_exposed_host_still_bridges_and_forwards_nothing_after_a_reset() -> Result<
         guest.netns().ip("link set eth0 up")?;
         guest.netns().ip("addr add 10.99.1.201/24 dev eth0")?;
         host.launch(&[])?;
+        host.wait_ready()?;
         host.expect(&["expose"])?;
         is_dropped(&host, &machine, &stranger, "not-a-router")?;
         wait_reaches(guest.netns(), machine.address(), SOON)?;

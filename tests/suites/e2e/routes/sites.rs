@@ -83,6 +83,15 @@ fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()
         let file = pattern(1 << 18);
         ensure!(tcp_round_trip(far.netns(), hub, &file)? == file);
 
+        // The threat model exempts the host's own replies from the following, such as a repeated FIN.
+        let is_closed = || {
+            Ok(shell(east, &format!("ss -Ht state connected exclude time-wait dst {}", far.address()))?
+                .trim()
+                .is_empty())
+        };
+        deadline::until_true("the connection is closed", SOON, is_closed)?;
+        ensure!(!has_leaked()?, "while the router runs");
+
         east.kill()?;
         for damage in ["nft flush ruleset", "ip link set weft down"] {
             shell(east, damage)?;
