@@ -47,13 +47,16 @@ fn kernel_snapshot(host: &Netns) -> Result<String> {
         tables.find(|table| table.starts_with("table inet weft-weft {")).context("the filter is missing")?;
     let table: Vec<&str> =
         table.lines().map(|line| line.split("counter").next().unwrap_or_default()).collect();
+    // The kernel lists chains in the order of their creation, which has no effect.
+    let mut chains: Vec<&[&str]> = table.split(|line| line.is_empty()).collect();
+    chains.sort_unstable();
     Ok([
         ports.join("\n"),
         grouped.join("\n"),
         addresses.join("\n"),
         settings,
         written.join("\n"),
-        table.join("\n"),
+        chains.concat().join("\n"),
     ]
     .join("\n\n"))
 }
