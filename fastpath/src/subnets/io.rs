@@ -16,8 +16,8 @@ use super::{NOWHERE, SubnetRoutes, mark};
 use crate::error::Error;
 use crate::io::netlink::Kernel;
 use crate::names::{BridgeName, route_marks_of};
-use crate::vip::VipOwner;
 use crate::vip::io::routes;
+use crate::vip::{DesiredVips, VipOwner};
 use guard::Guard;
 use observe::Interface;
 
@@ -75,8 +75,13 @@ impl RouteKeeper {
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected.
-    pub async fn keep_guard(&mut self, subnets: &SubnetRoutes, host: &HostRouting) -> Result<(), Error> {
-        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, host).await;
+    pub async fn keep_guard(
+        &mut self,
+        subnets: &SubnetRoutes,
+        vips: &DesiredVips,
+        host: &HostRouting,
+    ) -> Result<(), Error> {
+        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, vips, host).await;
         result.inspect_err(|_| self.routes_changed())
     }
 
@@ -112,6 +117,6 @@ impl RouteKeeper {
         let mut host = Arc::default();
         self.converge(&none).await?;
         self.observe(&none, &mut host).await?;
-        self.keep_guard(&none, &host).await
+        self.keep_guard(&none, &DesiredVips::default(), &host).await
     }
 }

@@ -10,7 +10,7 @@
 //!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
 //!     ip saddr <subnet of this host> iifname <its NIC> goto machine
 //!   }
-//!   chain own-replies { ct label 125 ct direction reply goto back }
+//!   chain own-replies { ct direction original accept; ct label 125 goto back }
 //!   chain arrival { ct label set 125; ether saddr <announcer> ct label set <its number> }
 //!   chain replies { ct label 125 goto back; goto underlay }
 //!   chain back    { ct label <number> meta mark set <mark of that announcer> accept; goto select }
@@ -48,11 +48,11 @@ use super::routing::HostRouting;
 use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
 use crate::MacAddr;
 use crate::drops::drop;
-use crate::names::{BridgeName, has_mark, marks_of, route_marks_of, table_name};
+use crate::names::{BridgeName, has_mark, route_marks_of, table_name};
 use crate::nat::Reserved;
 use crate::nat::rules::is_ours;
 use crate::vip::DesiredVips;
-use crate::vip::egress::{is_not_ours, is_not_unicast, set_mark, suppress_redirects};
+use crate::vip::egress::{is_not_ours, is_not_unicast, marked, set_mark, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
@@ -106,7 +106,9 @@ impl SubnetRules<'_> {
             branch("outside the overlay", Vec::new(), "underlay"),
         ];
         let mut output = suppress_redirects();
-        output.push(branch("reply of this host", [has_label(ARRIVED, true), is_reply()].concat(), "back"));
+        output.push(accept("connection of this host", is_original()));
+        output.push(branch("reply to a subnet", has_label(ARRIVED, true), "back"));
+        output.extend(self.to_containers_by_a_nic());
         let regular = |rules| Chain { base: None, rules };
         let chains = [
             ("prerouting", Hook::Prerouting.filter(AFTER_EGRESS, self.prerouting())),
@@ -119,6 +121,7 @@ impl SubnetRules<'_> {
             ("machine", regular(self.machine())),
             ("select", regular(self.select(&numbers))),
             ("forward", Hook::Forward.filter(0, self.forward())),
+            ("misrouted", regular(self.misrouted())),
             ("inbound", regular(self.inbound())),
             ("deliver", regular(self.deliver())),
             ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, self.translations())),
@@ -167,7 +170,7 @@ impl SubnetRules<'_> {
                 is_ours(Meta::GroupIn),
                 is_original(),
                 has_label(ARRIVED, false),
-                vec![Expression::Jump("arrival".to_owned())],
+                jump("arrival"),
             ];
             rules.push(rule("connection from a subnet", arrives.concat()));
             rules.extend(ranges().map(|range| accept("to a container", to(*range))));
@@ -205,6 +208,7 @@ impl SubnetRules<'_> {
     /// Returns the rules that mark a packet for its announcer.
     fn select(&self, numbers: &BTreeMap<MacAddr, u16>) -> Vec<Rule> {
         let mut rules = Vec::new();
+        let egress = marked(self.vips, self.bridge);
         let mut targets = Vec::from_iter(self.subnets.targets(self.host));
         targets.sort_by_key(|(prefix, _)| Reverse(prefix.prefix_len()));
         for (prefix, target) in targets {
@@ -224,8 +228,9 @@ impl SubnetRules<'_> {
             }
             if number == HERE && self.subnets.is_uniform {
                 add("for an egress VIP, or kube-proxy", Expression::Meta(Meta::Mark).is_not([0; 4]));
-            } else if self.vips.egress.keys().any(|vip| prefix.contains(vip)) {
-                add("as an egress VIP in that subnet", has_mark(marks_of(self.bridge)));
+            }
+            for (mark, _) in egress.iter().filter(|(_, (vip, _))| prefix.contains(vip)) {
+                add("as an egress VIP in that subnet", is_mark(*mark));
             }
             add("to a routed subnet", self.mark_for(number));
         }
@@ -234,20 +239,14 @@ impl SubnetRules<'_> {
 
     /// Returns the rules for what may enter and leave the overlay here.
     fn forward(&self) -> Vec<Rule> {
-        let mut rules = vec![
-            accept("within the overlay", [is_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat()),
+        let mut rules =
+            vec![accept("within the overlay", [is_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat())];
+        rules.extend(self.to_containers_by_a_nic());
+        rules.extend([
             accept("to or from a published port", is_dnat()),
             branch("to the overlay", is_ours(Meta::GroupOut), "inbound"),
             branch("to a subnet of this host", is_mark(mark(self.bridge, HERE)), "deliver"),
-        ];
-        // A new host has no route to the containers until its bridge has an address.
-        for range in &self.subnets.ranges {
-            let subnets =
-                self.subnets.own.keys().filter(|subnet| subnet.addr().is_ipv4() == range.addr().is_ipv4());
-            rules.extend(
-                subnets.map(|subnet| drop(DropReason::WrongInterface, [from(*subnet), to(*range)].concat())),
-            );
-        }
+        ]);
         for subnet in self.subnets.own.keys() {
             let reply = [is_ours(Meta::GroupIn), is_reply(), to(*subnet)];
             rules.push(branch("reply to a subnet of this host", reply.concat(), "deliver"));
@@ -255,6 +254,28 @@ impl SubnetRules<'_> {
         if self.subnets.is_confined {
             rules.push(drop(DropReason::NoExternalAccess, [is_ours(Meta::GroupIn), is_original()].concat()));
         }
+        rules
+    }
+
+    /// Returns the rules that find packets for containers on the default route. A new host has no other route to them
+    /// until its bridge has an address.
+    fn to_containers_by_a_nic(&self) -> impl Iterator<Item = Rule> {
+        self.subnets.ranges.iter().map(|range| {
+            rule(
+                "to a container by a NIC",
+                [is_not_ours(Meta::GroupOut), to(*range), jump("misrouted")].concat(),
+            )
+        })
+    }
+
+    /// Returns the rules that drop those packets, if they come from a routed subnet.
+    fn misrouted(&self) -> Vec<Rule> {
+        let mut rules = vec![accept("to this host", OIFNAME.is("lo"))];
+        rules.extend(bridged_frames(self.host).map(|(_, is_bridged)| accept("bridged", is_bridged)));
+        let own = self.subnets.own.keys().copied().map(from);
+        let remote = IpVersion::ALL
+            .map(|version| [version.only(), version.source().within(&version.name("remote"))].concat());
+        rules.extend(own.chain(remote).map(|source| drop(DropReason::WrongInterface, source)));
         rules
     }
 
@@ -368,6 +389,10 @@ fn to_remote(why: &str, rest: &[Expression]) -> Vec<Rule> {
 
 fn branch(why: &str, conditions: Vec<Expression>, chain: &str) -> Rule {
     rule(why, [conditions, vec![goto(chain)]].concat())
+}
+
+fn jump(chain: &str) -> Vec<Expression> {
+    vec![Expression::Jump(chain.to_owned())]
 }
 
 fn from(network: IpNet) -> Vec<Expression> {

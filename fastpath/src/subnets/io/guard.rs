@@ -3,6 +3,8 @@
 //! ```text
 //! 679:    fwmark 0 iif <bridge> lookup <guard>
 //! 679:    from <subnet of this host> fwmark 0 iif <its NIC> lookup <guard>
+//! 679:    from <range> fwmark 0 iif lo lookup <guard>       the replies of the bridge's address
+//! 679:    fwmark <egress VIP> lookup <guard>                a saved ruleset may be older than a route
 //! 32768:  from <subnet of this host> lookup <guard>
 //!
 //! <subnet> via <its announcer> dev <bridge> metric 1
@@ -28,18 +30,20 @@ use crate::io::routes::destination;
 use crate::io::sys;
 use crate::names::BridgeName;
 use crate::subnets::routing::HostRouting;
-use crate::subnets::{HERE, NextHop, SubnetRoutes, mark};
-use crate::vip::VipOwner;
+use crate::subnets::{HERE, NextHop, SubnetRoutes, covers, mark};
+use crate::vip::egress::marked;
 use crate::vip::io::routes::{PRIORITY, all_rules, family, route};
+use crate::vip::{DesiredVips, VipOwner};
 
 const AFTER_MAIN: u32 = 32_768;
 
-/// A routing rule. Without an interface, it follows the main table.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// A routing rule. Without a mark, it follows the main table.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Selector {
     is_ipv4: bool,
     source: Option<IpNet>,
     interface: Option<String>,
+    mark: Option<u32>,
 }
 
 /// The routing rules and the routes that the kernel has.
@@ -73,11 +77,14 @@ impl Guard {
         kernel: &Kernel,
         bridge: &BridgeName,
         subnets: &SubnetRoutes,
+        vips: &DesiredVips,
         host: &HostRouting,
     ) -> Result<(), Error> {
         let index = sys::index(kernel.socket()?, bridge.as_str()).unwrap_or_default();
         let routes = wanted_routes(subnets, host);
-        let rules = wanted_rules(&routes, subnets, host, bridge);
+        let mut rules = unmarked_rules(subnets, host, bridge);
+        rules.extend(egress_rules(&routes, vips, bridge));
+        rules.retain(|rule| routes.iter().any(|(prefix, _)| prefix.addr().is_ipv4() == rule.is_ipv4));
         let write =
             async |message, flags| match ask("guard route", "change", kernel.send(message, flags)).await {
                 // A route that was replaced, or that went with the bridge, needs no removal.
@@ -139,19 +146,16 @@ fn wanted_routes(subnets: &SubnetRoutes, host: &HostRouting) -> BTreeSet<(IpNet,
     routes
 }
 
-fn wanted_rules(
-    routes: &BTreeSet<(IpNet, VipOwner)>,
-    subnets: &SubnetRoutes,
-    host: &HostRouting,
-    bridge: &BridgeName,
-) -> BTreeSet<Selector> {
+fn unmarked_rules(subnets: &SubnetRoutes, host: &HostRouting, bridge: &BridgeName) -> BTreeSet<Selector> {
     let mut rules = BTreeSet::new();
     let mut add = |is_ipv4: bool, source: Option<IpNet>, interface: Option<&str>| {
-        if routes.iter().any(|(prefix, _)| prefix.addr().is_ipv4() == is_ipv4) {
-            let source = source.filter(|source| source.prefix_len() > 0);
-            rules.insert(Selector { is_ipv4, source, interface: interface.map(str::to_owned) });
-        }
+        let source = source.filter(|source| source.prefix_len() > 0);
+        let mark = interface.and(Some(0));
+        rules.insert(Selector { is_ipv4, source, interface: interface.map(str::to_owned), mark });
     };
+    for range in &subnets.ranges {
+        add(range.addr().is_ipv4(), Some(*range), Some("lo"));
+    }
     for name in subnets.other_bridges.iter().map(String::as_str).chain([bridge.as_str()]) {
         add(true, None, Some(name));
         add(false, None, Some(name));
@@ -161,6 +165,19 @@ fn wanted_rules(
         add(subnet.addr().is_ipv4(), Some(subnet), None);
     }
     rules
+}
+
+/// Returns a rule for each egress VIP. One within a guarded subnet has none, because its owner delivers there.
+fn egress_rules(
+    routes: &BTreeSet<(IpNet, VipOwner)>,
+    vips: &DesiredVips,
+    bridge: &BridgeName,
+) -> Vec<Selector> {
+    let mut egress = marked(vips, bridge);
+    egress.retain(|_, (vip, _)| !covers(routes.iter().map(|(prefix, _)| prefix), *vip));
+    let selector =
+        |mark, vip: IpAddr| Selector { is_ipv4: vip.is_ipv4(), mark: Some(mark), ..Selector::default() };
+    egress.into_iter().map(|(mark, (vip, _))| selector(mark, vip)).collect()
 }
 
 fn next_hop(route: &RouteMessage) -> Option<VipOwner> {
@@ -177,14 +194,16 @@ fn next_hop(route: &RouteMessage) -> Option<VipOwner> {
 
 impl Selector {
     fn read(rule: &RuleMessage) -> Self {
-        let mut read =
-            Self { is_ipv4: rule.header.family == AddressFamily::Inet, source: None, interface: None };
+        let mut read = Self { is_ipv4: rule.header.family == AddressFamily::Inet, ..Self::default() };
         for attribute in &rule.attributes {
             match attribute {
                 RuleAttribute::Source(address) => {
                     read.source = IpNet::new(*address, rule.header.src_len).ok()
                 }
                 RuleAttribute::Iifname(name) => read.interface = Some(name.clone()),
+                RuleAttribute::FwMark(mark) => read.mark = Some(*mark),
+                // The kernel does not list the mark 0.
+                RuleAttribute::FwMask(_) => read.mark = read.mark.or(Some(0)),
                 _ => {}
             }
         }
@@ -200,10 +219,11 @@ impl Selector {
             rule.header.src_len = source.prefix_len();
             rule.attributes.push(RuleAttribute::Source(source.addr()));
         }
-        match &self.interface {
-            Some(name) => rule.attributes.extend([
+        rule.attributes.extend(self.interface.clone().map(RuleAttribute::Iifname));
+        match self.mark {
+            Some(mark) => rule.attributes.extend([
                 RuleAttribute::Priority(PRIORITY + 1),
-                RuleAttribute::Iifname(name.clone()),
+                RuleAttribute::FwMark(mark),
                 RuleAttribute::FwMask(u32::MAX),
             ]),
             None => rule.attributes.push(RuleAttribute::Priority(AFTER_MAIN)),

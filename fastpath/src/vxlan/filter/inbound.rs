@@ -78,6 +78,11 @@ impl Inbound {
         vec![Expression::Meta(interface), is(&[self.bridge.as_str().as_bytes(), &[0]].concat())]
     }
 
+    /// Returns the networks of the containers, if the host has no route to them through the bridge.
+    pub(super) fn unrouted_ranges(&self) -> &[IpNet] {
+        if self.is_gateway { &[] } else { &self.ranges }
+    }
+
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
     pub(super) fn chain(&self) -> Chain {
         let mut rules = Vec::new();

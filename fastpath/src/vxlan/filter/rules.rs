@@ -30,6 +30,7 @@
 //!     oifgroup <ours> accept                to the bridge of another Weft cluster
 //!     udp dport 6784 udp sport 512-1023 ip saddr != @sources4 counter drop
 //!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
+//!     iifgroup <ours> ip daddr <range> counter drop      unless the bridge has an address
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
 //!     @th,64,32 0x08000000 goto disguised   the flags of VXLAN
@@ -80,7 +81,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
+    Hook, IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
 };
 use weft_nftables::field::{IP_DADDR, IP_SADDR, IP6_NEXTHDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
 use weft_nftables::protocol::{TCP, UDP};
@@ -220,6 +221,11 @@ fn forward(filter: &Filter) -> Chain {
             let stranger = vec![version.source(), Expression::NotIn(sources.to_owned())];
             rules.push(drop(DropReason::ForwardedVxlan, [vxlan.clone(), version.only(), stranger].concat()));
         }
+    }
+    for range in filter.inbound.unrouted_ranges() {
+        let version = IpVersion::of(range.addr());
+        let to_container = [from_ours(), version.only(), inside(version.destination(), *range)];
+        rules.push(drop(DropReason::NoExternalAccess, to_container.concat()));
     }
     let why = DropReason::RemoteMeshPort;
     rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
