@@ -234,7 +234,7 @@ codes! {
     /// A host announces a subnet that this router does not route to it, because of what it covers, or because no admin
     /// has approved it.
     RouteRefused = "route-refused" [],
-    /// A known subnet has no working announcer, so its packets are dropped.
+    /// A known subnet has no working announcer, or a container has no default route that leads to it.
     RouteUnreachable = "route-unreachable" [],
     /// Two sites use the same addresses, and this host reaches only one of them.
     RouteConflict = "route-conflict" [],

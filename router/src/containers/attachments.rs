@@ -11,14 +11,14 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use weft_api::{
-    AttachmentState, CniName, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration,
-    best_name_first,
+    AttachmentState, CniName, Command, ContainerLabels, DOCKER_NETNS, PODMAN_NETWORK, PodName, Registration,
+    best_name_first, split_name,
 };
 use weft_fastpath::nat::PublishedPort;
 use weft_fastpath::{AttachedLink, ContainerPort, MacAddr, PortId};
 use weft_ipam::arbiter::{Lease, Lessee, Timestamp};
 
-use super::names::Names;
+use super::names::{self, Names};
 use crate::config::Settings;
 
 /// Identifies a container link.
@@ -172,6 +172,24 @@ impl Attachment {
     /// gateway address.
     pub(crate) fn lacks_default_route(&self) -> bool {
         self.default_route && self.pod.is_none() && !self.has_gateway
+    }
+
+    /// Returns the `weft attach` that made this attachment, without its addresses. Returns `None` if a runtime made it,
+    /// or if the path of the namespace is unknown.
+    pub(crate) fn attach_command(&self, settings: &Settings) -> Option<Command> {
+        let Self { key, netns, .. } = self;
+        if !netns.starts_with('/') || self.pod.is_some() || self.is_docker() {
+            return None;
+        }
+        let mut words = vec!["attach".to_owned(), format!("--id={}", key.id)];
+        words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
+        words.extend(self.names.iter().map(|name| format!("--name={}", split_name(name).0)));
+        words.extend(names::namespace(&self.names).map(|namespace| format!("--namespace={namespace}")));
+        words.extend(self.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
+        words.extend((!self.default_route).then(|| "--no-default-route".to_owned()));
+        words.extend((!self.spoof_check).then(|| "--no-spoof-check".to_owned()));
+        words.push(netns.clone());
+        Some(settings.host.weft(words))
     }
 
     /// Dates the names and labels. The date grows even if the clock does not.

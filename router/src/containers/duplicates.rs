@@ -7,8 +7,8 @@ use weft_api::{Code, Command, Duplicate, Problem, Remedy, Settlement, split_name
 use weft_gossip::PeerName;
 use weft_ipam::arbiter::{Claim, Lessee, Presence};
 
+use super::Containers;
 use super::attachments::Attachment;
-use super::{Containers, names};
 use crate::peers::network::Network;
 
 /// How many duplicates are remembered after they have ended.
@@ -177,19 +177,8 @@ impl Containers {
         let is_allocated = |net: &ipnet::Ipv4Net| self.settings.range == Some(net.trunc());
         let is_simple = matches!(&addresses[..], [only] if is_allocated(only))
             && self.iter().filter(|other| other.key.id == key.id).count() == 1;
-        if !is_simple || !netns.starts_with('/') || container.pod.is_some() || container.is_docker() {
-            return None;
-        }
-        let id = format!("--id={}", key.id);
-        let mut words = vec!["attach".to_owned(), id.clone()];
-        words.extend((key.ifname != "eth0").then(|| format!("--ifname={}", key.ifname)));
-        words.extend(container.names.iter().map(|name| format!("--name={}", split_name(name).0)));
-        words.extend(names::namespace(&container.names).map(|namespace| format!("--namespace={namespace}")));
-        words.extend(container.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
-        words.extend((!container.default_route).then(|| "--no-default-route".to_owned()));
-        words.extend((!container.spoof_check).then(|| "--no-spoof-check".to_owned()));
-        words.push(netns.clone());
-        Some(vec![self.settings.host.weft(["detach", &id, netns]), self.settings.host.weft(words)])
+        let attach = container.attach_command(&self.settings).filter(|_| is_simple)?;
+        Some(vec![self.settings.host.weft(["detach", &format!("--id={}", key.id), netns]), attach])
     }
 }
 

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
-use weft_api::{Code, Problem};
+use weft_api::{Code, Problem, Remedy};
 use weft_fastpath::{NextHop, Reach};
 use weft_gossip::PeerName;
 
 use super::admission::Objection;
 use super::{Announcer, Distance, Routes};
+use crate::containers::Containers;
+use crate::containers::attachments::Attachment;
 use crate::peers::network::Network;
 
 /// The most problems of each code that `weft status` reports.
@@ -16,7 +18,7 @@ const REPORT_LIMIT: usize = 10;
 const REPAIR: &str = "check the cable and the address of that NIC, or add a route for the subnet";
 
 impl Routes {
-    pub(crate) fn problems(&self, network: &Network) -> Vec<Problem> {
+    pub(crate) fn problems(&self, network: &Network, containers: &Containers) -> Vec<Problem> {
         let known = || self.saved.known.iter();
         let unreachable = known().filter_map(|(subnet, last)| self.unreachable(*subnet, last, network));
         let conflicts = known().filter_map(|(subnet, used)| self.conflict(*subnet, used, network));
@@ -29,6 +31,7 @@ impl Routes {
         refused.sort_by_key(|(peer, ..)| *peer != self.settings.me);
         let refused = refused.into_iter().map(|(peer, subnet, why)| self.refusal(peer, subnet, why, network));
         unreachable
+            .chain(containers.connected().filter_map(|container| self.unrouted(container)))
             .take(REPORT_LIMIT)
             .chain(conflicts.take(REPORT_LIMIT))
             .chain(refused.take(REPORT_LIMIT))
@@ -57,6 +60,19 @@ impl Routes {
                 "{remedy}; to send them unencrypted by the default route, run `weft route {subnet} {peer} --remove` on an admin"
             ),
         ))
+    }
+
+    /// Reports a namespace that was attached before the first route. The router may not be able to enter it again.
+    fn unrouted(&self, container: &Attachment) -> Option<Problem> {
+        if self.plan.routes.is_empty() || !container.lacks_default_route() || container.has_lost_gateway {
+            return None;
+        }
+        let name = container.name();
+        let text =
+            format!("{name} has no default route through this host, so it cannot use the subnet routes");
+        let remedy = Remedy::new("attach it again; it keeps its addresses")
+            .with(container.attach_command(&self.settings)?);
+        Some(Problem::warning(Code::RouteUnreachable, name, text, remedy))
     }
 
     fn conflict(&self, subnet: IpNet, used: &Announcer, network: &Network) -> Option<Problem> {

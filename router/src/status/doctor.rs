@@ -54,7 +54,7 @@ impl Overview<'_> {
         lines.extend(entries::problems(self.network).map(Finding::from));
         lines.extend(self.policies.lagging_problems(self.network).map(Finding::from));
         lines.extend(self.vips.findings(&self.vip_context()));
-        lines.extend(self.routes.problems(self.network).into_iter().map(Finding::from));
+        lines.extend(self.routes.problems(self.network, self.containers).into_iter().map(Finding::from));
         lines.extend(network::doctor::lines(self.network, self.electorate(), self.now));
         lines
     }
