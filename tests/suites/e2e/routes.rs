@@ -14,7 +14,7 @@ use weft_tests::traffic::{Echo, TcpFlow, pattern, reaches, tcp_round_trip, wait_
 use weft_tests::wan::Wan;
 use weft_tests::{Container, Docker, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
-use crate::policy_gaps::{shell, udp};
+use crate::policy_gaps::{hears, shell, udp};
 
 const SOON: Duration = Duration::from_secs(30);
 const SECRET: &str = "a secret of some length";
@@ -194,6 +194,36 @@ fn a_host_reaches_its_own_link_without_the_announcer_and_is_reached_like_a_machi
         wait_reaches(containers[1].netns(), hosts[2].address(), SOON)?;
         fabric.silence(&hosts[0])?;
         wait_reaches(containers[2].netns(), machine.address(), SOON).map(drop)
+    })
+}
+
+#[test]
+fn an_announcer_that_owns_a_vip_asks_for_a_backend_of_its_own() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
+        let first = hosts[0].address().to_string();
+        hosts[0].launch(&["--routed-subnets", "10.99.1.0/24"])?;
+        hosts[1].launch(&[&first])?;
+        settle(&mut hosts)?;
+        wait_routes(&hosts[1], &["10.99.1.0/24"])?;
+        let mut client = fabric.container("client")?;
+        hosts[1].attach(&mut client)?;
+        let far = fabric.container("far")?;
+        hosts[1].expect(&["attach", "--name", "web", far.netns().name()])?;
+        hosts[0].expect(&["publish", "10.99.1.50:80/udp", "web:80"])?;
+        hosts[0].wait_status("it warns", SOON, |status| {
+            status["problems"].to_string().contains("subnet route")
+        })?;
+
+        let near = fabric.container("near")?;
+        hosts[0].expect(&["attach", "--name", "web", near.netns().name()])?;
+        wait_ended(&hosts[0], Code::VipWithoutBackend)?;
+        let server = udp(&near, 80)?;
+        deadline::until_true("the client is served", SOON, || {
+            udp(&client, 0)?.send_to(b"?", "10.99.1.50:80")?;
+            Ok(hears(&server))
+        })
+        .map(drop)
     })
 }
 

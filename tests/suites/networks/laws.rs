@@ -11,7 +11,7 @@ use weft_tests::{Fabric, deadline};
 use crate::flows::{self, Address, Choices, Flow, Kind, Party};
 use crate::lab::Lab;
 use crate::model::{self, Expectation, Verdict};
-use crate::probe::{Attempt, Probe};
+use crate::probe::{Attempt, Probe, Sighting};
 use crate::scenario::{Disruption, Id, Step};
 
 /// How long a round listens for what should not arrive. What comes later in the same check still counts.
@@ -82,7 +82,7 @@ impl Laws {
         lab.take(step, &mut |lab| {
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
-            self.find_unencrypted();
+            self.find_unencrypted(step);
             // The guide names a flush as a gap, and a reboot moves addresses.
             if matches!(step, Step::Disrupt(_, Disruption::Restart)) {
                 self.find_forbidden();
@@ -102,7 +102,7 @@ impl Laws {
         self.wait_for_denials(lab)?;
         self.probe.round(lab, &[], WINDOW)?;
         self.find_forbidden();
-        self.find_unencrypted();
+        self.find_unencrypted(&Step::Check);
         self.kept = self.working(lab)?;
         self.kept
             .retain(|(flow, _)| !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_)));
@@ -186,11 +186,17 @@ impl Laws {
         }
     }
 
-    fn find_unencrypted(&mut self) {
-        for Attempt { flow, readable_on, .. } in &self.probe.attempts[self.first..] {
-            if let Some(lan) = readable_on.iter().find(|lan| self.expected[flow].secret_on.contains(lan)) {
-                self.violations
-                    .insert((Symptom::Unencrypted, Some(*flow)), format!("is readable on {lan:?}"));
+    fn find_unencrypted(&mut self, step: &Step) {
+        for Attempt { flow, source, readable, .. } in &self.probe.attempts[self.first..] {
+            let expectation = &self.expected[flow];
+            // The threat model lists both exceptions.
+            let is_reply_exempt = expectation.may_reply_astray || asks_flushed_host(*flow, step);
+            for Sighting { lan, addresses } in readable {
+                let is_reply = addresses.is_some_and(|(_, to)| Some(to) == *source);
+                if expectation.secret_on.contains(lan) && !(is_reply && is_reply_exempt) {
+                    let details = format!("is readable on {lan:?}, between {addresses:?}");
+                    self.violations.insert((Symptom::Unencrypted, Some(*flow)), details);
+                }
             }
         }
     }
@@ -283,6 +289,12 @@ impl Laws {
             self.violations.insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
         }
     }
+}
+
+/// Whether a machine asks the NIC of a host whose rules this step has removed.
+fn asks_flushed_host(flow: Flow, step: &Step) -> bool {
+    let (Party::Machine(_), Address::Nic(host, _)) = (flow.client, flow.to) else { return false };
+    *step == Step::Disrupt(host, Disruption::Reload)
 }
 
 /// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has passed.

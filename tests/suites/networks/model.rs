@@ -34,6 +34,8 @@ pub(crate) struct Expectation {
     pub(crate) source: Option<Address>,
     /// The links on which the payload must not be readable.
     pub(crate) secret_on: BTreeSet<Lan>,
+    /// Whether the reply may come from another address, and so take the routes of the server's host.
+    pub(crate) may_reply_astray: bool,
     /// Whether the client may have no connection at all.
     pub(crate) is_closed: bool,
     /// Whether NAT or a proxy may change the source port before a policy drops the flow.
@@ -92,6 +94,7 @@ impl Model<'_> {
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
             // `docker-proxy` answers a datagram from whichever address the host's routes prefer.
             let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
+            expectation.may_reply_astray |= !is_answered && matches!(self.flow.client, Party::Machine(_));
             let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
             let is_certain = path.is_certain && is_chosen && is_answered;
             let verdict = match path.sources.iter().filter(|source| passes(source)).count() {

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use etherparse::{LaxNetSlice, LaxSlicedPacket};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, LinkAddr, MsgFlags, SockaddrIn6, recvfrom, recvmsg, sendmsg,
     setsockopt, sockopt,
@@ -34,7 +35,14 @@ pub(crate) struct Attempt {
     /// Each party that received the payload, and the source that it saw.
     pub(crate) arrivals: Vec<(Party, IpAddr)>,
     pub(crate) is_answered: bool,
-    pub(crate) readable_on: Vec<Lan>,
+    pub(crate) readable: Vec<Sighting>,
+}
+
+/// A packet on a link in which the payload is readable.
+pub(crate) struct Sighting {
+    pub(crate) lan: Lan,
+    /// The source and the destination, if it is IP.
+    pub(crate) addresses: Option<(IpAddr, IpAddr)>,
 }
 
 pub(crate) struct Probe {
@@ -53,6 +61,14 @@ struct Client {
 
 fn token(attempt: usize) -> Vec<u8> {
     format!("#marked{attempt:08}#").into_bytes()
+}
+
+fn addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
+    match LaxSlicedPacket::from_ethernet(frame).ok()?.net? {
+        LaxNetSlice::Ipv4(ip) => Some((ip.header().source().into(), ip.header().destination().into())),
+        LaxNetSlice::Ipv6(ip) => Some((ip.header().source().into(), ip.header().destination().into())),
+        LaxNetSlice::Arp(_) => None,
+    }
 }
 
 impl Probe {
@@ -101,7 +117,7 @@ impl Probe {
             source: None,
             arrivals: Vec::new(),
             is_answered: false,
-            readable_on: Vec::new(),
+            readable: Vec::new(),
         });
         if let Kind::Raw(frame) = flow.kind {
             frames::send(lab, flow, frame, source_port, &token(attempt))?;
@@ -181,8 +197,9 @@ impl Probe {
         while let Ok((length, Some(link))) = recvfrom::<LinkAddr>(self.tap.as_raw_fd(), &mut frame) {
             if link.pkttype() != libc::PACKET_OUTGOING
                 && let Some(attempt) = self.attempt_in(&frame[..length])
+                && let Some(&lan) = lab.links.get(&link.ifindex())
             {
-                attempt.readable_on.extend(lab.links.get(&link.ifindex()));
+                attempt.readable.push(Sighting { lan, addresses: addresses(&frame[..length]) });
             }
         }
     }

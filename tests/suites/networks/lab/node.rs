@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
-use weft_api::{Client, Request, Response, Status};
+use weft_api::{Client, Code, Request, Response, Status};
 use weft_tests::cni::{self, Attachment, Conflist};
 use weft_tests::docker::IMAGE;
 use weft_tests::{Docker, Fabric, Founding, Host, Netns, deadline};
@@ -177,9 +177,17 @@ impl<'a> Node<'a> {
     pub(super) fn wait_informed(&self, network: &Network) -> Result<()> {
         deadline::until_true(&format!("{} is up to date", self.host.name()), LIMIT, || {
             let Response::Status(status) = self.call(&Request::Status)? else { bail!("not a status") };
-            self.compare(&status, network).inspect_err(|_| deadline::pause(PAUSE)).map(|()| true)
+            self.compare(&status, network).inspect_err(|_| deadline::pause(PAUSE))?;
+            self.repair_default_routes(&status).map(|()| true)
         })
         .map(drop)
+    }
+
+    /// Follows the remedy for each namespace that is older than the first subnet route.
+    fn repair_default_routes(&self, status: &Status) -> Result<()> {
+        let problems = status.problems.iter().filter(|problem| problem.code == Code::RouteUnreachable);
+        let mut commands = problems.flat_map(|problem| &problem.remedy.commands);
+        commands.try_for_each(|command| self.weft(&command.argv[1..].join(" ")).map(drop))
     }
 
     fn compare(&self, status: &Status, network: &Network) -> Result<()> {

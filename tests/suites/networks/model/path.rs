@@ -118,7 +118,10 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
     let next_hop = network.next_hop(lan)?;
     if network.announcements_of(lan).any(|announcement| announcement.host == next_hop.id) {
         if flow.to.is_overlay() {
-            return Some(Path::from(own));
+            // Docker gives its containers no IPv6 default route.
+            let is_docker =
+                matches!(flow.to, Address::Container(id) if network.container(id).runtime == Runtime::Docker);
+            return Some(Path::from(own).certain_if(!is_docker || flow.version == Version::V4));
         }
         if let Some(routed) = by_announcer(network, own, flow.to) {
             return Some(routed);
