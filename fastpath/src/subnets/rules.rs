@@ -305,9 +305,17 @@ impl SubnetRules<'_> {
     fn translations(&self) -> Vec<Rule> {
         let mut rules = Vec::new();
         for (source, own) in self.subnets.clients.iter().filter(|(source, own)| source != own) {
-            let appear_as = vec![Expression::Value(octets(*own)), Expression::Snat(IpVersion::of(*own))];
-            let parts = [self.is_marked(), is_ours(Meta::GroupOut), from((*source).into()), appear_as];
-            rules.push(rule("SNAT to the container's overlay address", parts.concat()));
+            let version = IpVersion::of(*own);
+            let mut snat = |conditions: &[Vec<Expression>]| {
+                let appear_as = vec![Expression::Value(octets(*own)), Expression::Snat(version)];
+                let parts = [from((*source).into()), conditions.concat(), appear_as];
+                rules.push(rule("SNAT to the container's overlay address", parts.concat()));
+            };
+            snat(&[self.is_marked(), is_ours(Meta::GroupOut)]);
+            if !self.subnets.masquerades {
+                let to_a_machine = version.destination().not_within(&version.name("peers"));
+                snat(&[is_mark(mark(self.bridge, HERE)), OIFNAME.not_within(BRIDGES), to_a_machine]);
+            }
         }
         // After a failover, the packet may belong to a connection that a machine opened through another announcer.
         rules.push(accept("in mid-stream", [is_protocol(TCP), TCP_FLAGS.has_bits(SYN, 0)].concat()));
