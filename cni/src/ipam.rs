@@ -2,12 +2,13 @@
 //!
 //! Addresses are leased under the ID `container/interface`.
 
-use weft_api::{CniLease, PendingOperation, Request, Response};
+use weft_api::{CniLease, PendingOperation, Request};
 
 use crate::{
     call::{CniCall, NetConf},
     error::Error,
     io::fault,
+    response::Response,
     result::{CniResult, Ip},
     system::System,
     verbs::{ADDRESS_TIMEOUT_MS, remove, unexpected_response},

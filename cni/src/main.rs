@@ -11,6 +11,7 @@ mod error;
 mod io;
 mod ipam;
 mod netavark;
+mod response;
 mod result;
 mod system;
 mod verbs;

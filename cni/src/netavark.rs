@@ -14,11 +14,17 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_api::{
-    ApiError, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, Response, RuntimeNames,
-    Status, network_name,
+    ApiError, CniAdd, CniAttached, CniName, PendingOperation, Registration, Request, RuntimeNames,
+    network_name,
 };
 
-use crate::{Document, error::Error, system::System, verbs};
+use crate::{
+    Document,
+    error::Error,
+    response::{Response, Status},
+    system::System,
+    verbs,
+};
 use network::Network;
 
 /// How long a starting container waits for the router. After a reboot, Podman tries to start it only once.
@@ -181,7 +187,7 @@ fn attach(
     add: &CniAdd,
     registration: &Registration,
     system: &mut impl System,
-) -> Result<(CniAttached, Box<Status>), Error> {
+) -> Result<(CniAttached, Status), Error> {
     let namespace = system.open(&add.netns)?;
     system.replay_pending(&PendingOperation::Del(add.name.clone()))?;
     let Response::Status(status) = system.send(&Request::Status)? else {

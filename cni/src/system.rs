@@ -4,9 +4,9 @@
 
 use std::net::IpAddr;
 
-use weft_api::{ApiError, CniAdd, PendingOperation, Request, Response};
+use weft_api::{ApiError, CniAdd, PendingOperation, Request};
 
-use crate::{call::Verb, error::Error, result::CniResult};
+use crate::{call::Verb, error::Error, response::Response, result::CniResult};
 
 /// The operations that a verb can perform on this host.
 pub(crate) trait System {

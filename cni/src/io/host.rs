@@ -3,13 +3,14 @@
 use std::{path::PathBuf, thread, time::Duration};
 
 use weft_api::{
-    ApiError, Client, CniAdd, Namespace, NetnsError, PendingOperation, Request, Response, pending_directory,
+    ApiError, Client, CniAdd, Namespace, NetnsError, PendingOperation, Request, pending_directory,
 };
 
 use super::{delegate, inspect, pending};
 use crate::{
     call::{Environment, NetConf, Verb},
     error::Error,
+    response::Response,
     result::CniResult,
     system::{InterfaceState, System},
 };
@@ -63,7 +64,7 @@ impl System for ThisHost {
     type Namespace = Namespace;
 
     fn send(&mut self, request: &Request) -> Result<Response, ApiError> {
-        self.router.call(request)
+        self.router.call_as(request)
     }
 
     fn wait_for_router(&mut self) -> bool {
@@ -81,7 +82,7 @@ impl System for ThisHost {
     fn send_add(&mut self, add: CniAdd, namespace: Namespace) -> Result<Response, Error> {
         let descriptors = namespace.into_descriptors().map_err(rejected)?;
         self.wait_for_start();
-        Ok(self.router.call_with(&Request::CniAdd(Box::new(add)), &descriptors)?)
+        Ok(self.router.call_with_as(&Request::CniAdd(Box::new(add)), &descriptors)?)
     }
 
     fn delegate(&mut self, plugin: &str, verb: Verb) -> Result<Option<CniResult>, Error> {

@@ -16,6 +16,8 @@ use std::{
 
 use weft_api::{ApiError, Client, PendingOperation};
 
+use crate::response::Response;
+
 use super::fault;
 
 /// Interval between two attempts to lock the directory.
@@ -70,6 +72,6 @@ pub(super) fn replay(
     if fs::symlink_metadata(&path).is_err() {
         return Ok(()); // The router has replayed it in the meantime.
     }
-    router.call(&operation.request())?;
+    router.call_as::<Response>(&operation.request())?;
     fs::remove_file(&path).map_err(broken)
 }

@@ -5,13 +5,14 @@
 //!                       release them ◄───────────────────────────────────────── router rejects the pod
 //! ```
 
-use weft_api::{CniAdd, CniAttached, CniName, CniRoute, PendingOperation, Response, container_name};
+use weft_api::{CniAdd, CniAttached, CniName, CniRoute, PendingOperation, container_name};
 
 use super::{ADDRESS_TIMEOUT_MS, unexpected_response};
 use crate::{
     call::{CniCall, NetConf, Verb},
     error::Error,
     io::fault,
+    response::Response,
     result::{CniResult, Dns, Interface, Ip, Route},
     system::System,
 };

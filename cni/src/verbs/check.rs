@@ -4,12 +4,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use weft_api::{Request, Response};
+use weft_api::Request;
 
 use super::{run_delegate, unexpected_response};
 use crate::{
     call::{CniCall, NetConf, Verb},
     error::Error,
+    response::Response,
     result::{CniResult, Route},
     system::{InterfaceState, System},
 };

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 
 use serde_json::json;
-use weft_api::{ApiError, CniAdd, CniAttached, CniName, CniRoute, PendingOperation, Request, Response};
+use weft_api::{ApiError, CniAdd, CniAttached, CniName, CniRoute, PendingOperation, Request};
 
 use super::*;
 use crate::{
     call::{CniCall, Environment, NetConf, Verb},
+    response::Response,
     result::CniResult,
     run_ipam, run_net,
     system::{InterfaceState, System},

@@ -86,9 +86,9 @@ pub enum Response {
 /// The reply envelope on both sockets: a response or an error.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum Answer<T = Response> {
     /// The request succeeded.
-    Done(Response),
+    Done(T),
     /// The request failed.
     Refused(ApiError),
 }
@@ -102,8 +102,8 @@ impl From<Result<Response, ApiError>> for Answer {
     }
 }
 
-impl From<Answer> for Result<Response, ApiError> {
-    fn from(answer: Answer) -> Self {
+impl<T> From<Answer<T>> for Result<T, ApiError> {
+    fn from(answer: Answer<T>) -> Self {
         match answer {
             Answer::Done(response) => Ok(response),
             Answer::Refused(error) => Err(error),

@@ -20,6 +20,7 @@ use nix::{
         time::TimeVal,
     },
 };
+use serde::de::DeserializeOwned;
 
 use crate::{Answer, ApiError, Descriptors, Request, Response, deadline::Deadline, http, sys};
 
@@ -79,6 +80,15 @@ impl Client {
     ///
     /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in time.
     pub fn call(&self, request: &Request) -> Result<Response, ApiError> {
+        self.call_as(request)
+    }
+
+    /// Like [`Self::call`], for a type that reads only a part of [`Response`].
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the response does not fit `T`.
+    pub fn call_as<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ApiError> {
         let deadline = self.deadline(request);
         let body = encode(request)?;
         let stream = open(&self.socket, SockType::Stream, deadline);
@@ -93,6 +103,19 @@ impl Client {
     ///
     /// The router's error; `NoRouter` if no router is listening; `NotNow` if it does not respond in time.
     pub fn call_with(&self, request: &Request, descriptors: &Descriptors) -> Result<Response, ApiError> {
+        self.call_with_as(request, descriptors)
+    }
+
+    /// Like [`Self::call_with`], for a type that reads only a part of [`Response`].
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the response does not fit `T`.
+    pub fn call_with_as<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        descriptors: &Descriptors,
+    ) -> Result<T, ApiError> {
         let deadline = self.deadline(request);
         let body = encode_packet(request)?;
         let path = attach_socket(&self.socket);
@@ -201,8 +224,8 @@ fn encode_packet(request: &Request) -> Result<Vec<u8>, ApiError> {
     Ok(body)
 }
 
-fn decode(answer: &[u8]) -> Result<Response, ApiError> {
-    match serde_json::from_slice::<Answer>(answer) {
+fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ApiError> {
+    match serde_json::from_slice::<Answer<T>>(answer) {
         Ok(answer) => answer.into(),
         Err(error) => Err(ApiError::failed(format!(
             "cannot decode the router's response; check that client and router have the same version: {error}"
