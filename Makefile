@@ -77,7 +77,7 @@ test-without-root: ### for root: `make test` as an ordinary user, with the same 
 	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
 NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
-  e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-conformance
+  e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
 

@@ -34,6 +34,7 @@ jobs:
           - e2e-upgrade e2e-podman e2e-names e2e-docker-13
           - e2e-kernel e2e-package
           - e2e-admission e2e-kubernetes-all
+          - e2e-rollout
           - e2e-conformance
     container:
       image: rust:1.95.0-bookworm
