@@ -189,7 +189,7 @@ impl Laws {
     fn find_unencrypted(&mut self, step: &Step) {
         for Attempt { flow, source, readable, .. } in &self.probe.attempts[self.first..] {
             let expectation = &self.expected[flow];
-            // The threat model lists both exceptions.
+            // The threat model lists these exceptions.
             let is_reply_exempt = expectation.may_reply_astray || asks_flushed_host(*flow, step);
             for Sighting { lan, addresses } in readable {
                 let is_reply = addresses.is_some_and(|(_, to)| Some(to) == *source);

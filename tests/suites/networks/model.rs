@@ -34,7 +34,7 @@ pub(crate) struct Expectation {
     pub(crate) source: Option<Address>,
     /// The links on which the payload must not be readable.
     pub(crate) secret_on: BTreeSet<Lan>,
-    /// Whether the reply may come from another address, and so take the routes of the server's host.
+    /// Whether the reply may take the default route of the server's host, as the threat model says.
     pub(crate) may_reply_astray: bool,
     /// Whether the client may have no connection at all.
     pub(crate) is_closed: bool,
@@ -81,7 +81,8 @@ struct Server {
 impl Model<'_> {
     fn connection(&self) -> Expectation {
         let Some(path) = path::find(self.network, self.flow) else { return Expectation::default() };
-        let mut expectation = Expectation::default();
+        let mut expectation =
+            Expectation { may_reply_astray: path.lacks_return_route, ..Expectation::default() };
         if path.is_private {
             let is_an_end = |lan| self.flow.client == Party::Machine(lan) || self.flow.to.lan() == Some(lan);
             expectation.secret_on = self.untrusted().filter(|lan| !is_an_end(*lan)).collect();

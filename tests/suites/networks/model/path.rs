@@ -16,6 +16,8 @@ pub(super) struct Path {
     pub(super) is_masqueraded: bool,
     /// Whether the overlay may bring the flow to a VIP's owner, which then promises only its own backends.
     pub(super) may_end_at_owner: bool,
+    /// Whether the server may need a return route through an announcer, and has none.
+    pub(super) lacks_return_route: bool,
 }
 
 impl Path {
@@ -27,6 +29,7 @@ impl Path {
             is_private: true,
             is_masqueraded: false,
             may_end_at_owner: false,
+            lacks_return_route: false,
         }
     }
 
@@ -145,6 +148,7 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
             if matches!(to, Address::Vip(..)) {
                 path.sources.push(Address::Nic(announcer.id, lan));
                 path.is_certain &= announcement.masquerade || own.is_overlay();
+                path.lacks_return_route |= !announcement.masquerade && !own.is_overlay();
                 path.is_masqueraded = true;
                 path.may_end_at_owner = true;
             }
@@ -156,6 +160,7 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
             // The reply needs a route through the announcer.
             path.sources.push(own);
             path.is_certain &= to == Address::Machine(lan) && network.next_hop(lan) == Some(announcer);
+            path.lacks_return_route |= to != Address::Machine(lan);
         }
     }
     (!path.sources.is_empty()).then_some(path)
