@@ -15,12 +15,12 @@
 //!
 //! chain forward {
 //!   type filter hook forward priority -200; policy accept;
-//!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
 //!   oifname "weft-*" ether type ip accept         uplinks, to which half of all frames go
 //!   ether type ip  oifname . ip daddr @own-4 accept
 //!   ether type ip6 oifname . ip6 daddr @own-6 accept
 //!   ether type ip6 icmpv6 type 135-136 ip6 hoplimit 255 … accept          neighbour discovery (see `icmp`)
 //!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 iifname @senders counter drop
+//!   ether type != ip ether type != ip6 ether type != arp iifname @senders counter drop
 //!   ether type arp @nh,368,8 >= 0 iifname @senders counter drop           (and the same for `oifname @ports`)
 //!   oifname != @ports accept
 //!   ether type ip6 meta l4proto icmpv6 ip6 daddr ff02::/16 counter drop
@@ -107,7 +107,6 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
     // Loading a byte beyond the end of the packet ends the rule, so any comparison tests the length.
     let long_arp = || [ETHER_TYPE.is(ARP), vec![ARP_EXCESS, Expression::AtLeast(vec![0])]].concat();
     vec![
-        Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
         accept("uplink", [vec![OIFNAME, is(&bridge.uplinks())], ETHER_TYPE.is(IPV4)].concat()),
         accept(
             "to its address",
@@ -122,6 +121,7 @@ fn forward(bridge: &BridgeName) -> Vec<Rule> {
             DropReason::PolicyLinkLocal,
             [ETHER_TYPE.is(IPV6), icmp::is_to_link_local_group(), from_sender()].concat(),
         ),
+        Blame::InputPort.drop(DropReason::PolicyNotIp, [not_plain(), from_sender()].concat()),
         Blame::InputPort.drop(DropReason::PolicyLongArp, [long_arp(), from_sender()].concat()),
         accept("not isolated", OIFNAME.not_within(PORTS)),
         Blame::OutputPort.drop(DropReason::PolicyLongArp, long_arp()),

@@ -105,12 +105,14 @@ impl Permits {
         ];
         let mut table =
             Table { sets: sets.map(|(name, set)| (name.to_owned(), set)).into(), ..Table::default() };
-        let from = is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
+        let from = self
+            .is_closed(bridge, Meta::InterfaceIn, Meta::GroupIn)
             .map(|closed| rule("closed port", [closed, vec![goto(FROM_CLOSED)]].concat()));
-        let to = is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
+        let to = self
+            .is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
             .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
-        table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.into()));
-        table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.into()));
+        table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.collect()));
+        table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.collect()));
         let remember = concat([IIFNAME, ARP_DADDR_IP], Expression::UpdateSet(ASKED.0.to_owned()));
         let rules = vec![
             rule("record the ARP request", [ETHER_TYPE.is(ARP), remember].concat()),
@@ -118,6 +120,26 @@ impl Permits {
         ];
         add_chain(&mut table, FROM_CLOSED, rules);
         with_counters(table)
+    }
+
+    /// Returns the conditions for a closed port on our bridge, and for one on another bridge.
+    fn is_closed(
+        &self,
+        bridge: &BridgeName,
+        name: Meta,
+        group: Meta,
+    ) -> impl Iterator<Item = Vec<Expression>> {
+        let ours = vec![
+            Expression::Meta(name),
+            is(bridge.host_veths().as_bytes()),
+            Expression::Meta(name),
+            Expression::NotIn(PERMITS.to_owned()),
+            Expression::Meta(group),
+            is(&GROUP.to_ne_bytes()),
+        ];
+        // Every frame would pay for a lookup in the empty set.
+        let other = (!self.closed_elsewhere.is_empty()).then(|| vec![Expression::Meta(name), within(CLOSED)]);
+        [ours].into_iter().chain(other)
     }
 
     /// Returns these permits without those that the kernel lacks and that `may_add` rejects.
@@ -136,19 +158,6 @@ impl Permits {
         }
         limited
     }
-}
-
-/// Returns the conditions for a closed port on our bridge, and for one on another bridge.
-fn is_closed(bridge: &BridgeName, name: Meta, group: Meta) -> [Vec<Expression>; 2] {
-    let ours = vec![
-        Expression::Meta(name),
-        is(bridge.host_veths().as_bytes()),
-        Expression::Meta(name),
-        Expression::NotIn(PERMITS.to_owned()),
-        Expression::Meta(group),
-        is(&GROUP.to_ne_bytes()),
-    ];
-    [ours, vec![Expression::Meta(name), within(CLOSED)]]
 }
 
 /// Whether these changes to the table open a port.
