@@ -9,10 +9,10 @@ use weft_api::{Request, Response};
 use weft_tests::{Fabric, deadline};
 
 use crate::flows::{self, Address, Choices, Flow, Kind, Party};
-use crate::lab::Lab;
+use crate::lab::{Lab, underlay};
 use crate::model::{self, Expectation, Verdict};
 use crate::probe::{Attempt, Probe, Sighting};
-use crate::scenario::{Disruption, Id, Step};
+use crate::scenario::{Disruption, Id, Lan, Step};
 
 /// How long a round listens for what should not arrive. What comes later in the same check still counts.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -82,7 +82,7 @@ impl Laws {
         lab.take(step, &mut |lab| {
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
-            self.find_unencrypted(step);
+            self.find_unencrypted(lab, step);
             // The guide names a flush as a gap, and a reboot moves addresses.
             if matches!(step, Step::Disrupt(_, Disruption::Restart)) {
                 self.find_forbidden();
@@ -102,7 +102,7 @@ impl Laws {
         self.wait_for_denials(lab)?;
         self.probe.round(lab, &[], WINDOW)?;
         self.find_forbidden();
-        self.find_unencrypted(&Step::Check);
+        self.find_unencrypted(lab, &Step::Check);
         self.kept = self.working(lab)?;
         self.kept
             .retain(|(flow, _)| !matches!(flow.to, Address::Vip(..)) && !matches!(flow.kind, Kind::Raw(_)));
@@ -186,14 +186,20 @@ impl Laws {
         }
     }
 
-    fn find_unencrypted(&mut self, step: &Step) {
+    fn find_unencrypted(&mut self, lab: &Lab<'_>, step: &Step) {
+        // A stale ruleset may use an egress IP on the host's own link, from where no return route leads to it.
+        let stale =
+            lab.network.egress.iter().filter(|_| matches!(step, Step::Disrupt(_, Disruption::Reload)));
+        let stale = Vec::from_iter(
+            stale.map(|egress| underlay::address(Lan::Front(egress.site), egress.id, egress.version)),
+        );
         for Attempt { flow, source, readable, .. } in &self.probe.attempts[self.first..] {
             let expectation = &self.expected[flow];
             // The threat model lists these exceptions.
             let is_reply_exempt = expectation.may_reply_astray || asks_flushed_host(*flow, step);
             for Sighting { lan, addresses } in readable {
-                let is_reply = addresses.is_some_and(|(_, to)| Some(to) == *source);
-                if expectation.secret_on.contains(lan) && !(is_reply && is_reply_exempt) {
+                let is_exempt = |(_, to)| is_reply_exempt && Some(to) == *source || stale.contains(&to);
+                if expectation.secret_on.contains(lan) && !addresses.is_some_and(is_exempt) {
                     let details = format!("is readable on {lan:?}, between {addresses:?}");
                     self.violations.insert((Symptom::Unencrypted, Some(*flow)), details);
                 }
