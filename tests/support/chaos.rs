@@ -7,11 +7,12 @@
 //! ```text
 //!  schedule.rs ──► faults.rs ──► cluster.rs ◄── clients.rs ──► ledger.rs
 //!                  starts.rs          └──────► checks.rs ◄─────────┘
-//!                  witnesses.rs              operator.rs
+//!                  witnesses.rs              operator.rs, causes.rs
 //! ```
 //!
 //! The seed determines the cluster, the schedule and each client's random numbers, but not how the threads interleave.
 
+mod causes;
 mod checks;
 mod clients;
 mod cluster;
@@ -55,7 +56,9 @@ pub fn run(fabric: &Fabric, seed: u64, length: Duration) -> Result<String> {
     let ledger = cluster.ledger();
     result
         .with_context(|| format!("the history:\n{}\nthe schedule:\n{schedule}\n{plan}", ledger.history()))?;
-    Ok(format!("{plan}: {}, {}", schedule.summary(), ledger.summary()))
+    let mut lines = vec![format!("{plan}: {}, {}", schedule.summary(), ledger.summary())];
+    lines.extend(causes::trace(&ledger, setup)?);
+    Ok(lines.join("\n  "))
 }
 
 /// Runs the clients for as long as the schedule takes.

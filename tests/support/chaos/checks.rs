@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use ipnet::Ipv4Net;
 use weft_api::{Request, Response};
 
+use super::causes;
 use super::clients::{POLICIES, POLICY_MARK, weft};
 use super::cluster::{Cluster, MACHINES, Machine, RANGE};
 use super::starts::{GUARDED, VIP};
@@ -27,7 +28,7 @@ const INHERITED: Duration = Duration::from_secs(62);
 /// A property of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// No address was given out while it was in use, unless a router had lost its state before.
+    /// No address was given out while it was in use, unless state was lost and the two hosts were out of contact.
     Unique,
     /// No address is connected twice.
     Settled,
@@ -233,12 +234,7 @@ impl Cluster<'_> {
     }
 
     fn check_unique(&self) -> Result<()> {
-        let ledger = self.ledger();
-        for (first, second) in ledger.duplicates() {
-            let is_excused = ledger.first_state_loss.is_some_and(|loss| loss < second.answered);
-            ensure!(is_excused, "an address was given out twice: {first} and {second}");
-        }
-        Ok(())
+        causes::trace(&self.ledger(), self.setup).map(drop)
     }
 
     fn check_settled(&self) -> Result<()> {

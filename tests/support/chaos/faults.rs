@@ -22,7 +22,7 @@ impl Cluster<'_> {
         let mut previous = std::time::Duration::ZERO;
         for (at, step) in &schedule.steps {
             deadline::pause(*at - std::mem::replace(&mut previous, *at));
-            self.ledger().note(&format!("FAULT {step:?}"));
+            self.ledger().note_step(step);
             self.step(step).with_context(|| format!("{step:?}"))?;
         }
         Ok(())
@@ -109,7 +109,8 @@ impl Cluster<'_> {
         }
         self.forget(&machine);
         let mut ledger = self.ledger();
-        ledger.first_state_loss = ledger.first_state_loss.or(Some(ledger.now()));
+        let now = ledger.now();
+        ledger.state_losses.push((now, number));
         // The last copy of a tombstone may be lost, and an older state may bring its peer back.
         self.lost().extend(ledger.left.drain(..));
         drop(ledger);

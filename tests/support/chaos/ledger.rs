@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::Code;
 
+use super::schedule::Step;
 use crate::deadline;
 
 /// Two leases whose ages differ by less than this may be ranked either way.
@@ -60,8 +61,10 @@ pub(super) struct Ledger {
     pub(super) acknowledged_writes: usize,
     /// When each machine last lost what it had saved, by a fault or by leaving.
     pub(super) forgot: BTreeMap<usize, Duration>,
-    /// When a router first lost its state while it remained a member.
-    pub(super) first_state_loss: Option<Duration>,
+    /// When a machine lost its state while it remained a member, and which.
+    pub(super) state_losses: Vec<(Duration, usize)>,
+    /// The steps of the schedule so far, and when each really began.
+    pub(super) steps: Vec<(Duration, Step)>,
     /// The peers that have left with `weft reset` since the last loss of state.
     pub(super) left: Vec<String>,
     /// The number of leases that were disconnected in favour of older ones when the faults had ended.
@@ -83,7 +86,8 @@ impl Ledger {
             leases,
             writes,
             forgot,
-            first_state_loss: None,
+            state_losses: Vec::new(),
+            steps: Vec::new(),
             left: Vec::new(),
             losers: 0,
             boots_alone: 0,
@@ -100,6 +104,11 @@ impl Ledger {
 
     pub(super) fn note(&mut self, what: &str) {
         self.history.push(format!("{:7.3} {what}", self.now().as_secs_f64()));
+    }
+
+    pub(super) fn note_step(&mut self, step: &Step) {
+        self.note(&format!("FAULT {step:?}"));
+        self.steps.push((self.now(), step.clone()));
     }
 
     /// Records a lease that was just answered, and returns its number.
