@@ -29,7 +29,7 @@ use super::pod_directory::PodDirectory;
 use super::probe::Probe;
 use super::router::Router;
 
-/// The interval between two checks of the router, and the same before its first answer.
+/// The longest and the shortest interval between two checks of the router.
 const INTERVAL: Duration = Duration::from_secs(1);
 const START_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the router may take to answer a call, or to stop.
@@ -53,6 +53,16 @@ enum Release {
 struct Run {
     start: Instant,
     last_answer: Option<Instant>,
+}
+
+impl Run {
+    /// The time until the next check. It grows gradually, because a router finds some problems just after its first answer.
+    fn interval(&self) -> Duration {
+        match self.last_answer {
+            Some(_) => (self.start.elapsed() / 2).clamp(START_INTERVAL, INTERVAL),
+            None => START_INTERVAL,
+        }
+    }
 }
 
 /// The first process of the router's container.
@@ -201,7 +211,7 @@ impl Supervisor {
     /// Checks the router until this pod must release the node; `None` if the router hangs. Cancel-safe.
     async fn watch(&mut self, run: &mut Run) -> Result<Option<Release>> {
         loop {
-            sleep(if run.last_answer.is_some() { INTERVAL } else { START_INTERVAL }).await;
+            sleep(run.interval()).await;
             let verdict = self.check(run).await?;
             let release =
                 verdict.and_then(|verdict| self.handle_verdict(verdict)).or_else(|| self.poll_release());
