@@ -19,6 +19,8 @@ const REPAIRED: Duration = Duration::from_secs(2);
 /// The extra time until FDB entries point to the VXLAN device again. Sleeve carries the frames meanwhile, and after the
 /// second failure within a minute, failback waits for two seconds of answered probes.
 const RETURN: Duration = Duration::from_secs(4);
+/// The interval of the router's full resync.
+const RESYNC: Duration = Duration::from_secs(30);
 /// Whether the bridge accepts router advertisements. Changing this setting causes no netlink notification.
 const SILENT: &str = "/proc/sys/net/ipv6/conf/weft/accept_ra";
 
@@ -166,9 +168,20 @@ fn a_tunnel_that_was_taken_down_and_out_of_the_bridge_comes_back() -> Result<()>
 }
 
 #[test]
-fn deleted_fdb_entries_and_changed_settings_come_back() -> Result<()> {
-    repaired(|host| {
+fn a_change_without_a_notification_is_undone_by_the_next_resync() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(1)?;
+        mesh(&mut hosts, &[])?;
+        let host = hosts[0].netns();
         host.run(|| Ok(std::fs::write(SILENT, "1")?))?;
+        let is_off = || host.run(|| Ok(std::fs::read_to_string(SILENT)?.trim() == "0"));
+        deadline::until_true("the setting is back", RESYNC + REPAIRED, is_off).map(drop)
+    })
+}
+
+#[test]
+fn deleted_fdb_entries_come_back() -> Result<()> {
+    repaired(|host| {
         let entries = kernel::forwarding(host)?;
         let of_a_probe = |entry: &&String| entry.starts_with("06:77:") && entry.contains("dst 10.99.0.2");
         let probe = entries.iter().find(of_a_probe).and_then(|entry| entry.split(' ').next());
