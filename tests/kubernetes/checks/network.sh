@@ -10,6 +10,7 @@ manifest() { # without the setting that names the secret's file, nothing is encr
     clear) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"|' ;; # this is the first node itself
     native) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"\n  WEFT_NATIVE_ROUTING: "eth0"|' ;;
     dual) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_IPV6_PREFIX: "fd00:32::/96"|' ;;
+    ipvs) sed 's/periodSeconds: 5/periodSeconds: 60/' ;; # an exec probe takes an emulated node several seconds
     *) cat ;;
   esac
 }
