@@ -197,7 +197,7 @@ e2e-upgrade: setup-test ### three hosts are upgraded from the baseline and rolle
 # A runner for this triple takes precedence over that of .cargo/config.toml.
 HOST = $(shell rustc --print host-tuple)
 e2e-podman: tested ### Debian 13's Podman on two hosts, from `weft init` to `weft uninstall`
-	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun"]' \
+	$(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/as-root.sh", "$(CURDIR)/tests/with-debian-13.sh", "podman crun aardvark-dns"]' \
 	  test $(TESTED) --test=podman
 
 # SEED=7: the first seed; by default, every run has new ones.
