@@ -55,6 +55,8 @@ pub(crate) struct Candidate {
     dial_targets: Vec<Target>,
     target_index: usize,
     pub(crate) attempt: Option<ConnectionId>,
+    /// Whether this router's credentials have changed since the last dial began.
+    has_stale_credentials: bool,
     backoff: Backoff,
     pub(crate) error: Option<ConnectionError>,
     /// When the current series of dial attempts began. A successful session ends the series.
@@ -87,6 +89,10 @@ impl Candidate {
             self.address.into_iter().chain(self.dial_targets.iter().filter_map(Target::address));
         self.peer.map_or_else(|| addresses.any(known), |answered| answered == peer)
     }
+}
+
+fn is_refusal(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::Secret | ConnectionError::Refused(_))
 }
 
 /// The dial scheduler of one router.
@@ -142,12 +148,11 @@ impl Dialer {
         }
     }
 
-    /// Dials the candidates again that have refused this router's former keys or credentials.
+    /// Dials the candidates again that have refused this router's former keys or credentials, or are about to.
     pub(crate) fn retry_refused(&mut self, now: Instant) {
         for (key, candidate) in self.candidates.iter_mut().filter(|(_, candidate)| !candidate.ourselves) {
-            let refusal = candidate
-                .error
-                .take_if(|error| matches!(error, ConnectionError::Secret | ConnectionError::Refused(_)));
+            candidate.has_stale_credentials = true;
+            let refusal = candidate.error.take_if(|error| is_refusal(error));
             if refusal.is_some() && self.waiting.get(key).is_some() {
                 candidate.backoff.reset();
                 self.waiting.set(key.clone(), Some(now));
@@ -257,6 +262,7 @@ impl Dialer {
         let candidate = self.candidates.get_mut(&key)?;
         let target = candidate.dial_target()?.clone();
         candidate.attempt = Some(id);
+        candidate.has_stale_credentials = false;
         candidate.tried_since.get_or_insert(now);
         self.attempts += 1;
         Some((key, target))
@@ -279,6 +285,10 @@ impl Dialer {
     ) -> bool {
         let has_few_targets = !matches!(self.candidates.keys().nth(FEW_TARGETS), Some(Key::Target(_)));
         let Some(candidate) = self.end_attempt(key) else { return false };
+        if candidate.has_stale_credentials && is_refusal(&error) {
+            self.schedule(key, now);
+            return false;
+        }
         let is_quic = candidate.dial_target().is_some_and(|target| target.transport() == TransportKind::Quic);
         let priority = match key {
             Key::Target(_) if has_few_targets && candidate.peer.is_some() => Priority::Urgent,
@@ -293,10 +303,17 @@ impl Dialer {
         }
         candidate.error = Some(error);
         candidate.target_index = candidate.target_index.wrapping_add(1);
-        let (peer, retry) = (candidate.peer, now + candidate.backoff.next(priority, now, entropy));
-        let rests = peer.is_some_and(|peer| self.connected.contains(&peer));
-        self.waiting.set(key.clone(), Some(retry).filter(|_| !rests));
-        is_reportable && !rests
+        let retry = now + candidate.backoff.next(priority, now, entropy);
+        let is_scheduled = self.schedule(key, retry);
+        is_reportable && is_scheduled
+    }
+
+    /// Schedules a candidate's next dial, unless its peer has a session. Returns whether it did.
+    fn schedule(&mut self, key: &Key, time: Instant) -> bool {
+        let peer = self.candidates.get(key).and_then(|candidate| candidate.peer);
+        let is_needed = peer.is_none_or(|peer| !self.connected.contains(&peer));
+        self.waiting.set(key.clone(), is_needed.then_some(time));
+        is_needed
     }
 
     /// Records that a handshake failed with a cluster secret mismatch, so that the next dial tries the next secret.

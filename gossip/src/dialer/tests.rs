@@ -53,6 +53,23 @@ fn waits(dialer: &mut Dialer, count: usize, mut now: Instant) -> Vec<Duration> {
 }
 
 #[test]
+fn a_refusal_counts_only_if_its_dial_had_the_current_credentials() {
+    let now = origin();
+    let refusal = ConnectionError::Refused(Refusal::NotAuthorized(lower()));
+    let mut dialer = Dialer::new(lower());
+    dialer.add_target(target(), now);
+    let (key, _) = dial(&mut dialer, now);
+    dialer.retry_refused(now);
+    dialer.failed(&key, refusal.clone(), &mut entropy(), now);
+    assert_eq!(dialer.candidates[&key].error, None);
+
+    dial(&mut dialer, now);
+    dialer.failed(&key, refusal.clone(), &mut entropy(), now);
+    assert_eq!(dialer.candidates[&key].error, Some(refusal));
+    assert!(dialer.due() > Some(now));
+}
+
+#[test]
 fn a_target_is_dialled_at_once_and_then_with_backoff() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
