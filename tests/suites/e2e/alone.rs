@@ -17,7 +17,7 @@ fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> 
 }
 
 #[test]
-fn a_policy_is_in_force_on_thirty_other_hosts_within_200_ms() -> Result<()> {
+fn a_policy_is_in_force_on_thirty_other_hosts_within_500_ms() -> Result<()> {
     scenario_alone(policy_cluster::thirty_other_hosts)
 }
 

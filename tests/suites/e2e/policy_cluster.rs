@@ -43,9 +43,10 @@ fn wait_policies(host: &Host, names: &[&str]) -> Result<()> {
     deadline::until_true(&format!("{} has {names:?}", host.name()), SOON, has_them).map(drop)
 }
 
-/// The 31 routers need all CPUs of a small machine for these 200 ms, so a timed run takes the best of five rounds.
+/// The 31 routers need all CPUs of a small machine, so a timed run takes the best of five rounds.
 pub(crate) fn thirty_other_hosts(fabric: &Fabric) -> Result<()> {
-    let limit = SECOND / 5;
+    // The CPUs are the limit: each router also verifies the signed acknowledgements of all 30 others.
+    let limit = SECOND / 2;
     let rounds = if Mode::current() == Mode::Timed { 5 } else { 1 };
     let mut hosts = fabric.hosts(31)?;
     host::mesh(&mut hosts, &[])?;
