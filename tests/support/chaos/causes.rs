@@ -47,6 +47,7 @@ fn path(setup: Setup, hosts: [usize; 2]) -> Path {
 }
 
 /// The last fault that had an effect on a path while a lease was made.
+#[expect(clippy::wildcard_enum_match_arm, reason = "a new kind of fault excuses nothing")]
 fn last_outage<'a>(ledger: &'a Ledger, path: &Path, lease: &Lease) -> Option<&'a (Duration, Step)> {
     let has = |machine: &usize| path.machines.contains(machine);
     let is_outage = |(began, step): &&(Duration, Step)| {
