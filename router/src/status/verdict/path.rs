@@ -282,9 +282,12 @@ impl<'a> Tracer<'a> {
                     || may_be_confined && !self.is_docker(dialled.client)
             }
         };
-        let announcers = if may_take_route { routes.announcers_for(dialled.server) } else { &[] };
-        if announcers.is_empty() {
-            return Some(vec![unrouted?]);
+        let announcers = routes.announcers_for(dialled.server);
+        if announcers.is_empty() || !may_take_route {
+            // An announcer's own route may take precedence over an egress IP.
+            let announcer = from.host().filter(|host| announcers.contains(&host.name()));
+            let masqueraded = announcer.and_then(|host| host.ports.on_link_with(dialled.server));
+            return Some(masqueraded.into_iter().chain([unrouted?]).collect());
         }
         let routed = announcers.iter().map(|announcer| match *announcer == target.name() {
             true => Some(dialled.client),
