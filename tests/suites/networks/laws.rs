@@ -214,7 +214,7 @@ impl Laws {
         }
         let hosts: Vec<Id> = lab.nodes.keys().copied().collect();
         let sources = self.attempts().iter().filter_map(|attempt| Some((attempt.flow, attempt.source?)));
-        for (flow, mut source) in BTreeMap::from_iter(sources) {
+        for (flow, source) in BTreeMap::from_iter(sources) {
             let expectation = &self.expected[&flow];
             let is_container = |party: &Party| matches!(party, Party::Container(_));
             let has_container = expectation.servers.keys().chain([&flow.client]).any(is_container);
@@ -222,12 +222,17 @@ impl Laws {
             if !has_container || expectation.servers.is_empty() || is_uncertain {
                 continue;
             }
-            if let Party::Container(id) = flow.client {
-                source = lab.resolve(Address::Container(id), flow.version)?;
-            }
+            let to = lab.resolve(flow.to, flow.version)?;
+            let source = match (flow.client, flow.to) {
+                (Party::Container(id), _) => lab.resolve(Address::Container(id), flow.version)?,
+                // The owner connects from the VIP, which may since have moved to another host.
+                (Party::Host(id), Address::Vip(_, lan)) if source == to => {
+                    lab.resolve(Address::Nic(id, lan), flow.version)?
+                }
+                _ => source,
+            };
             let any = Choices::about(&lab.network, flow).pick(&hosts);
             let host = if let Address::Local(host, _) = flow.to { host } else { any };
-            let to = lab.resolve(flow.to, flow.version)?;
             let port = format!("{}{}", flow.port, if flow.kind == Kind::Tcp { "" } else { "/udp" });
             let question = format!("{source} {to} {port} on host{host}");
             let request = Request::PolicyTest { from: source.to_string(), to: to.to_string(), port };
