@@ -48,6 +48,7 @@ traffic() {
       my $back = <$stream>;
       die "the stream broke at $number\n" unless defined $back && $back == $number;
       $last = $number;
+      select undef, undef, undef, 0.02;
     }
     print "$last numbers came back\n"' "$other" >/tmp/numbers 2>&1 &
   numbers=$!
@@ -164,17 +165,17 @@ host >/tmp/before
 holds "the package installs with what it needs" apt install /srv/old.deb
 holds "nothing runs before there is a secret" not systemctl is-active weft
 holds "the service starts with the settings of docs/installation.md" configure
-holds "it runs without root" unprivileged
 holds "it finds the other host, and frames go by the kernel" within 30 by_kernel
 holds "a container is attached" container
 holds "and reaches one on the other host" within 30 reached
-holds "the host gets an address, and the router may enable forwarding" exposed
-holds "the router opens a FORWARD chain of iptables-legacy" legacy
-holds "it stays healthy" within 30 weft doctor
 traffic
 holds "the package is upgraded, and the router restarts" upgrade new.deb
 holds "no ping and no stream has suffered" unharmed
 sed -n '/transmitted/s/^/        /p' /tmp/pings
+holds "the router runs without root" unprivileged
+holds "the host gets an address, and the router may enable forwarding" exposed
+holds "the router opens a FORWARD chain of iptables-legacy" legacy
+holds "it stays healthy" within 30 weft doctor
 holds "without a trusted subnet, frames are encrypted" encrypted
 holds "kill -9 costs encrypted traffic less than 0.5 s more than a restart" recovers
 sed 's/^/        /' /tmp/gaps
