@@ -58,7 +58,8 @@ fn last_outage<'a>(ledger: &'a Ledger, path: &Path, lease: &Lease) -> Option<&'a
             Step::Reset(machine) if has(machine) => step.clone(),
             Step::BootAlone(machine) if has(machine) => Step::Heal,
             Step::Freeze(machine) if has(machine) => Step::Thaw(*machine),
-            Step::Kill { machine, .. } if has(machine) => Step::Launch(*machine),
+            // A router that starts must ask its peers before it allocates.
+            Step::Kill { machine, .. } if has(machine) && *machine != lease.machine => Step::Launch(*machine),
             _ => return false,
         };
         let ended = ledger.steps.iter().find(|(at, later)| at >= began && *later == end);
