@@ -21,6 +21,11 @@ impl Cluster<'_> {
         let others = self.members().filter(|other| other.number != number);
         let answers = others.filter_map(|other| Some((other.number, named_addresses(&other, &peer)?)));
         let answers: Vec<(usize, BTreeSet<(Ipv4Addr, String)>)> = answers.collect();
+        // A peer returns the names in a session, and only gateways have sessions with other sites.
+        let has_session = |other: &usize| {
+            self.setup.site(*other) == self.setup.site(number)
+                || self.setup.is_gateway(*other) && self.setup.is_gateway(number)
+        };
         let machine = self.machine(number);
         let tenants = machine.tenants();
         let mut ledger = self.ledger();
@@ -30,7 +35,7 @@ impl Cluster<'_> {
             // A peer that is cut off may list an earlier container at the same address.
             let Some((name, _)) = &tenant.name else { continue };
             if answers.iter().all(|(_, named)| named.contains(&(lease.address, name.clone()))) {
-                lease.witnesses.extend(answers.iter().map(|(witness, _)| *witness));
+                lease.witnesses.extend(answers.iter().map(|(witness, _)| *witness).filter(has_session));
             }
         }
     }
