@@ -175,6 +175,25 @@ fn a_host_that_has_left_can_be_locked_out() -> Result<()> {
 }
 
 #[test]
+fn the_vip_of_a_removed_host_is_reported_and_moves_once_that_is_uninstalled() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, member] = &cluster(fabric, "")?;
+        let wait_owner = |name: &str| {
+            admin
+                .host()
+                .wait_status("the VIP has its owner", SOON, |status| status["published"][0]["host"] == name)
+        };
+        let _backend = member.attach("web")?;
+        admin.weft("publish 10.99.0.50:80 web:80")?;
+        wait_owner("host2")?;
+        admin.weft("peer remove --force host2")?;
+        wait_problem(admin.host(), Code::VipInUse)?;
+        member.weft("uninstall --force --yes")?;
+        wait_owner("host1").map(drop)
+    })
+}
+
+#[test]
 fn a_nickname_of_two_hosts_is_refused() -> Result<()> {
     scenario(|fabric| {
         let [admin, member] = &cluster(fabric, "")?;
