@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::table::{Chain, Element, Set, Table};
+use crate::elements::Elements;
+use crate::table::{Chain, Set, Table};
 
 /// Maximum number of set elements listed in a log message.
 const SHOWN: usize = 8;
@@ -38,7 +39,7 @@ pub enum TableChange {
         /// The set.
         set: String,
         /// The elements.
-        elements: BTreeSet<Element>,
+        elements: Elements,
     },
     /// Removes elements from a set.
     Remove {
@@ -47,7 +48,7 @@ pub enum TableChange {
         /// The set.
         set: String,
         /// The elements.
-        elements: BTreeSet<Element>,
+        elements: Elements,
     },
     /// Adds chains, and sets with their elements.
     Extend {
@@ -140,14 +141,14 @@ pub(crate) fn transactions(changes: &[TableChange]) -> [Vec<TableChange>; 3] {
 }
 
 /// Displays the first [`SHOWN`] elements and a count of the rest.
-struct Abbreviated<'a>(&'a BTreeSet<Element>);
+struct Abbreviated<'a>(&'a Elements);
 
 impl fmt::Display for Abbreviated<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, element) in self.0.iter().take(SHOWN).enumerate() {
             write!(f, "{}{element}", if at == 0 { "" } else { ", " })?;
         }
-        match self.0.len().saturating_sub(SHOWN) {
+        match self.0.iter().skip(SHOWN).count() {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
         }

@@ -55,6 +55,11 @@ impl Elements {
         self.bitmap(first) & bit != 0
     }
 
+    /// Whether the set has no elements.
+    pub fn is_empty(&self) -> bool {
+        self.addresses.is_empty() && self.others.is_empty()
+    }
+
     /// Returns the elements in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Element> {
         let addresses = self.addresses.iter().flat_map(|(first, bitmap)| expand(*first, *bitmap));
@@ -62,13 +67,13 @@ impl Elements {
     }
 
     /// Returns the elements that `other` lacks.
-    pub fn difference(&self, other: &Self) -> BTreeSet<Element> {
+    pub fn difference(&self, other: &Self) -> Self {
         if self == other {
-            return BTreeSet::new();
+            return Self::default();
         }
-        let bitmaps = self.addresses.iter();
-        let addresses = bitmaps.flat_map(|(first, bitmap)| expand(*first, bitmap & !other.bitmap(*first)));
-        addresses.chain(self.others.difference(&other.others).cloned()).collect()
+        let bitmaps = self.addresses.iter().map(|(first, bitmap)| (*first, bitmap & !other.bitmap(*first)));
+        let addresses = bitmaps.filter(|(_, bitmap)| *bitmap != 0).collect();
+        Self { addresses: Arc::new(addresses), others: &self.others - &other.others }
     }
 
     fn bitmap(&self, first: IpAddr) -> u128 {
@@ -165,7 +170,8 @@ mod tests {
                 }
                 prop_assert!(elements.iter().eq(model.iter().cloned()));
                 prop_assert_eq!(&elements, &Elements::from_iter(model.clone()));
-                prop_assert_eq!(elements.difference(&before), &model - &model_before);
+                prop_assert_eq!(elements.difference(&before), Elements::from_iter(&model - &model_before));
+                prop_assert_eq!(elements.is_empty(), model.is_empty());
             }
         }
     }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change::TableChange;
+use crate::elements::Elements;
 use crate::keys::{bytes, key, type_of};
 use crate::nat;
 use crate::table::{
@@ -91,10 +92,10 @@ impl<'a> Batch<'a> {
             }
             TableChange::Shrink { chains, sets, .. } => self.remove(chains, sets),
             TableChange::Add { set, elements, .. } => {
-                self.elements(NFT_MSG_NEWSETELEM, CREATE, set, elements.iter());
+                self.elements(NFT_MSG_NEWSETELEM, CREATE, set, elements);
             }
             TableChange::Remove { set, elements, .. } => {
-                self.elements(NFT_MSG_DELSETELEM, 0, set, elements.iter());
+                self.elements(NFT_MSG_DELSETELEM, 0, set, elements);
             }
             TableChange::Delete { .. } => self.delete_table(),
         }
@@ -130,7 +131,7 @@ impl<'a> Batch<'a> {
         }
         self.rules(chains);
         for (name, set) in sets {
-            self.elements(NFT_MSG_NEWSETELEM, CREATE, name, Vec::from_iter(set.elements.iter()).iter());
+            self.elements(NFT_MSG_NEWSETELEM, CREATE, name, &set.elements);
         }
     }
 
@@ -248,15 +249,9 @@ impl<'a> Batch<'a> {
         });
     }
 
-    fn elements<'e>(
-        &mut self,
-        kind: u16,
-        flags: u16,
-        set: &str,
-        elements: impl Iterator<Item = &'e Element>,
-    ) {
+    fn elements(&mut self, kind: u16, flags: u16, set: &str, elements: &Elements) {
         let table = &self.table_id.name;
-        let elements: Vec<&Element> = elements.collect();
+        let elements: Vec<Element> = elements.iter().collect();
         for chunk in elements.chunks(CHUNK) {
             self.message(format!("elements of set {set}"), kind, flags, |message| {
                 message.text(NFTA_SET_ELEM_LIST_TABLE, table);

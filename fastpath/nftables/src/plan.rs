@@ -154,12 +154,12 @@ impl TableState {
             }
             TableChange::Add { set, elements, .. } => {
                 if let Some(set) = self.set(set) {
-                    set.elements.extend(elements.iter().cloned());
+                    set.elements.extend(elements.iter());
                 }
             }
             TableChange::Remove { set, elements, .. } => {
                 if let Some(set) = self.set(set) {
-                    elements.iter().for_each(|element| set.elements.remove(element));
+                    elements.iter().for_each(|element| set.elements.remove(&element));
                 }
             }
             TableChange::Extend { chains, sets, .. } => {

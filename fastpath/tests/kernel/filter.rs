@@ -285,7 +285,7 @@ fn a_failed_transaction_changes_nothing_and_names_the_failed_change() {
         let element = |set: &str| TableChange::Add {
             what: "source filter",
             set: set.to_owned(),
-            elements: BTreeSet::from([weft_nftables::Element::Address(ip("192.0.2.9"))]),
+            elements: [weft_nftables::Element::Address(ip("192.0.2.9"))].into(),
         };
         let mut table = Connection::open(weft_fastpath::vxlan::filter::table_id(&BridgeName::default()));
         let error =

@@ -205,11 +205,11 @@ proptest! {
             match &change {
                 TableChange::Add { set, elements, .. } => {
                     let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
-                    prop_assert!(found.is_disjoint(elements) && !elements.is_empty());
+                    prop_assert!(found.is_disjoint(&elements.iter().collect()) && !elements.is_empty());
                 }
                 TableChange::Remove { set, elements, .. } => {
                     let found = BTreeSet::from_iter(state.table.as_ref().unwrap().sets[set].elements.iter());
-                    prop_assert!(found.is_superset(elements) && !elements.is_empty());
+                    prop_assert!(found.is_superset(&elements.iter().collect()) && !elements.is_empty());
                 }
                 TableChange::Create { .. }
                 | TableChange::Replace { .. }
