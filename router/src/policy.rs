@@ -106,14 +106,14 @@ pub(crate) struct PolicyEngine {
     /// The conntrack marks that identify allowed connections.
     marks: Marks,
     /// The cached encoding of the Kubernetes policies for the state file.
-    encoded: OnceCell<Vec<u8>>,
+    encoded: OnceCell<Arc<[u8]>>,
 }
 
 /// The policy state that gossip cannot restore.
 #[derive(Clone, Debug, Default)]
 pub struct SavedPolicies {
     /// The policies of Kubernetes, as JSON.
-    pub(crate) kubernetes: Option<Vec<u8>>,
+    pub(crate) kubernetes: Option<Arc<[u8]>>,
     /// The nodes that came with them.
     pub(crate) nodes: Vec<Node>,
     pub(crate) fallbacks: Fallbacks,
@@ -229,7 +229,7 @@ impl PolicyEngine {
 
     /// Returns the policy state to write to the state file.
     pub(crate) fn saved(&self) -> SavedPolicies {
-        let encode = |policies| serde_json::to_vec(policies).expect("all maps have string keys");
+        let encode = |policies| serde_json::to_vec(policies).expect("all maps have string keys").into();
         let readable = self.kubernetes.policies.as_ref();
         let readable = readable.map(|policies| self.encoded.get_or_init(|| encode(policies)));
         SavedPolicies {
@@ -423,7 +423,7 @@ impl PolicyEngine {
 
     /// Notes that `weft-kube` has sent this JSON, which is unreadable. Returns whether the state file must be rewritten.
     pub(crate) fn set_unreadable(&mut self, json: Vec<u8>) -> bool {
-        let before = self.kubernetes.unreadable.replace(json);
+        let before = self.kubernetes.unreadable.replace(json.into());
         let closes_pods = before.is_none() && self.kubernetes.policies.is_none();
         if closes_pods {
             self.policies_changed();

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weft_api::{ApiError, Code, PodName, PolicyUpdate, Problem};
 use weft_gossip::PeerName;
@@ -38,12 +39,12 @@ pub(super) struct Kubernetes {
     /// policies may change while the host is off.
     pub(super) confirmed: Option<BTreeSet<String>>,
     /// The JSON of the latest policies, if it is unreadable.
-    pub(super) unreadable: Option<Vec<u8>>,
+    pub(super) unreadable: Option<Arc<[u8]>>,
 }
 
 impl Kubernetes {
     /// Reads the JSON in the saved state.
-    pub(super) fn restore(json: Option<Vec<u8>>, nodes: Vec<Node>) -> Self {
+    pub(super) fn restore(json: Option<Arc<[u8]>>, nodes: Vec<Node>) -> Self {
         let policies =
             json.as_ref().and_then(|json| serde_json::from_slice(json).ok()).filter(Policies::is_sound);
         let mut pods = PodIndex::default();

@@ -210,7 +210,7 @@ impl Schema for SavedPolicies {
     fn to_wire(&self) -> Self::Wire {
         let fallbacks = self.fallbacks.clone().into_iter();
         Self::Wire {
-            kubernetes: self.kubernetes.clone(),
+            kubernetes: self.kubernetes.as_deref().map(Vec::from),
             nodes: self.nodes.iter().cloned().map(node_to_wire).collect(),
             fallbacks: fallbacks
                 .map(|(id, AppliedPolicy(json))| (id, record::AppliedPolicy { json }))
@@ -222,7 +222,7 @@ impl Schema for SavedPolicies {
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         Ok(Self {
-            kubernetes: wire.kubernetes,
+            kubernetes: wire.kubernetes.map(Into::into),
             nodes: wire.nodes.into_iter().map(node_from_wire).collect(),
             fallbacks: wire.fallbacks.into_iter().map(|(id, set)| (id, AppliedPolicy(set.json))).collect(),
             isolation: wire.isolation,

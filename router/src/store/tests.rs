@@ -56,7 +56,7 @@ fn filled() -> State {
         vacant_targets: vec!["host3".into()],
     };
     let policies = SavedPolicies {
-        kubernetes: Some(KUBERNETES.into()),
+        kubernetes: Some(KUBERNETES.as_bytes().into()),
         nodes: Vec::new(),
         fallbacks: [("default/db".into(), AppliedPolicy(POLICY.into()))].into(),
         isolation: Some(format!("[{POLICY}]")),
