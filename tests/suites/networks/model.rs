@@ -97,7 +97,8 @@ impl Model<'_> {
             let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
             expectation.may_reply_astray |= !is_answered && matches!(self.flow.client, Party::Machine(_));
             let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
-            let is_certain = path.is_certain && is_chosen && is_answered;
+            let is_certain =
+                path.is_certain && is_chosen && is_answered && !self.may_exceed_mtu(&path, &server);
             let verdict = match path.sources.iter().filter(|source| passes(source)).count() {
                 0 if is_certain => Verdict::Denied,
                 0 => Verdict::Forbidden,
@@ -108,6 +109,13 @@ impl Model<'_> {
             expectation.is_translated |= may_leave && (path.is_masqueraded || self.is_proxied(&server));
         }
         expectation
+    }
+
+    /// The owner of an egress IP may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that of a container.
+    fn may_exceed_mtu(&self, path: &Path, server: &Server) -> bool {
+        (self.flow.kind, self.flow.version) == (Kind::Fragments, Version::V6)
+            && matches!(server.party, Party::Container(_))
+            && path.sources.iter().any(|source| matches!(source, Address::Vip(..)))
     }
 
     fn untrusted(&self) -> impl Iterator<Item = Lan> {
