@@ -22,9 +22,7 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::host::{attach_each, connection, peer, relays, settle};
 use weft_tests::problems::{Code, in_status, wait_problem};
 use weft_tests::sniff::Sniffer;
-use weft_tests::traffic::{
-    Copies, Echo, Flow, TcpFlow, multicast, pattern, tcp_round_trip, udp_round_trip, wait_reaches,
-};
+use weft_tests::traffic::{Echo, Flow, TcpFlow, pattern, tcp_round_trip, udp_round_trip, wait_reaches};
 use weft_tests::wan::{Sites, Wan, two_sites};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
@@ -187,41 +185,6 @@ fn a_path_with_a_small_mtu_between_the_sites_carries_large_packets() -> Result<(
         deadline::until_true("full packets keep passing", 4 * SECOND, || {
             deadline::throughout("a full packet passes", 2 * SECOND, is_answered).map(|()| true)
         })?;
-        Ok(())
-    })
-}
-
-#[test]
-fn multicast_arrives_once_in_both_sites() -> Result<()> {
-    const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
-    const PORT: u16 = 7400;
-    scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
-        wan.set_distance(Duration::from_millis(20), 0);
-        let containers = attach_each(fabric, &hosts)?;
-        for to in &containers[1..] {
-            soon(&containers[0], to)?;
-        }
-        let listeners = containers[1..]
-            .iter()
-            .map(|one| Copies::start(one, PORT, Some(GROUP)))
-            .collect::<Result<Vec<_>>>()?;
-        deadline::until_true("the joins are known", 10 * SECOND, || {
-            multicast(&containers[0], GROUP, PORT, b"first")?;
-            Ok(listeners.iter().all(|one| one.of(b"first") > 0))
-        })?;
-        let messages: Vec<Vec<u8>> = (0..50u8).map(|number| vec![number; 100]).collect();
-        for message in &messages {
-            multicast(&containers[0], GROUP, PORT, message)?;
-            deadline::pause(Duration::from_millis(10));
-        }
-        deadline::until_true("every message is there", 5 * SECOND, || {
-            Ok(listeners.iter().all(|one| messages.iter().all(|message| one.of(message) > 0)))
-        })?;
-        ensure!(
-            listeners.iter().all(|one| messages.iter().all(|message| one.of(message) == 1)),
-            "some came twice"
-        );
         Ok(())
     })
 }

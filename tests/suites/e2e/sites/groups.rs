@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use socket2::SockRef;
 use weft_tests::host::{attach_each, settle};
 use weft_tests::sniff::Sniffer;
-use weft_tests::wan::Wan;
+use weft_tests::traffic::{Copies, multicast};
+use weft_tests::wan::{Wan, two_sites};
 use weft_tests::{Container, Fabric, Host, deadline, ensure_in_time, kernel, scenario};
 
-use super::{SECOND, SECRET, soon};
+use super::{SECOND, SECRET, sites, soon};
 
 const PORT: u16 = 5004;
 const MARKER: &[u8] = b"a frame of the stream";
@@ -42,16 +43,30 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Whether a datagram to the group reaches the host in the west.
+    fn wait_crosses(&self, group: &str, wanted: bool) -> Result<Duration> {
+        Path { from: &self.containers[0], host: &self.hosts[1], to: &self.containers[1] }
+            .wait_crosses(group, wanted)
+    }
+}
+
+/// A sender, and a host in another site with one of its containers.
+struct Path<'a> {
+    from: &'a Container,
+    host: &'a Host,
+    to: &'a Container,
+}
+
+impl Path<'_> {
+    /// Whether a datagram to the group reaches the host.
     fn crosses(&self, group: &str) -> Result<bool> {
         let group: IpAddr = group.parse()?;
-        let sniffer = Sniffer::start(self.hosts[1].netns(), MARKER)?;
-        self.containers[0].netns().run(|| {
+        let sniffer = Sniffer::start(self.host.netns(), MARKER)?;
+        self.from.netns().run(|| {
             let socket = UdpSocket::bind(if group.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
             Ok(socket.send_to(MARKER, (group, PORT))?)
         })?;
         // The round trip gives the datagram time to arrive.
-        soon(&self.containers[0], &self.containers[1])?;
+        soon(self.from, self.to)?;
         Ok(sniffer.finish()?.marked > 0)
     }
 
@@ -106,6 +121,44 @@ fn join_restart_and_leave(pair: &mut Pair) -> Result<()> {
     }
     drop(members);
     [GROUP, GROUP6].into_iter().try_for_each(|group| pair.wait_crosses(group, false).map(drop))
+}
+
+#[test]
+fn multicast_arrives_once_in_both_sites() -> Result<()> {
+    scenario(|fabric| {
+        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
+        wan.set_distance(Duration::from_millis(20), 0);
+        let containers = attach_each(fabric, &hosts)?;
+        for to in &containers[1..] {
+            soon(&containers[0], to)?;
+        }
+        // A new router asks for all groups at first. Until that ends, an arrival does not show that a join is known.
+        for (host, to) in hosts.iter().zip(&containers).skip(2) {
+            Path { from: &containers[0], host, to }.wait_crosses(OTHER, false)?;
+        }
+        let group = GROUP.parse()?;
+        let listeners = containers[1..]
+            .iter()
+            .map(|one| Copies::start(one, PORT, Some(group)))
+            .collect::<Result<Vec<_>>>()?;
+        deadline::until_true("the joins are known", 10 * SECOND, || {
+            multicast(&containers[0], group, PORT, b"first")?;
+            Ok(listeners.iter().all(|one| one.of(b"first") > 0))
+        })?;
+        let messages: Vec<Vec<u8>> = (0..50u8).map(|number| vec![number; 100]).collect();
+        for message in &messages {
+            multicast(&containers[0], group, PORT, message)?;
+            deadline::pause(Duration::from_millis(10));
+        }
+        deadline::until_true("every message is there", 5 * SECOND, || {
+            Ok(listeners.iter().all(|one| messages.iter().all(|message| one.of(message) > 0)))
+        })?;
+        ensure!(
+            listeners.iter().all(|one| messages.iter().all(|message| one.of(message) == 1)),
+            "some came twice"
+        );
+        Ok(())
+    })
 }
 
 #[test]
