@@ -126,6 +126,7 @@ impl SubnetRules<'_> {
             ("deliver", regular(self.deliver())),
             ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, self.translations())),
             ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, self.unmark())),
+            ("unrouted", regular(self.unrouted())),
         ];
         let chains = chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect();
         Table { chains, sets: self.sets(), ..Table::default() }
@@ -339,7 +340,7 @@ impl SubnetRules<'_> {
 
     fn unmark(&self) -> Vec<Rule> {
         let is_not_for_here = Expression::Meta(Meta::Mark).is_not(mark(self.bridge, HERE).to_ne_bytes());
-        vec![
+        let mut rules = vec![
             // A mark lacks its routing rule while the announcer changes, or after another program has removed it.
             drop(
                 DropReason::NoAnnouncer,
@@ -347,7 +348,27 @@ impl SubnetRules<'_> {
             ),
             // Otherwise the mark would also route the VXLAN packet.
             rule("clear the mark after routing", [self.is_marked(), set_mark(0)].concat()),
-        ]
+        ];
+        if !self.subnets.own.is_empty() {
+            let leaves =
+                [is_reply(), is_not_ours(Meta::GroupOut), has_label(ARRIVED, true), jump("unrouted")];
+            rules.push(rule("reply by a NIC, to a connection through the overlay", leaves.concat()));
+        }
+        rules
+    }
+
+    /// Returns the rules that keep the replies of this host's subnets off the default route. Peers send here as soon as
+    /// they have the announcement, which may be before this host has written the rules for their subnets.
+    fn unrouted(&self) -> Vec<Rule> {
+        let own = || self.subnets.own.keys().copied();
+        let targets = self.subnets.targets(self.host).into_iter();
+        let on_link = targets.filter(|(_, target)| target.is_on_link).map(|(prefix, _)| prefix);
+        let mut rules = Vec::new();
+        rules.extend(own().chain(on_link).map(|prefix| accept("to a machine on a NIC", to(prefix))));
+        // A refused subnet may overlap a range.
+        rules.extend(self.subnets.ranges.iter().map(|range| accept("of a container", has_server_in(*range))));
+        rules.extend(own().map(|subnet| drop(DropReason::WrongInterface, has_server_in(subnet))));
+        rules
     }
 
     fn mark_for(&self, number: u16) -> Vec<Expression> {
@@ -411,6 +432,12 @@ fn from(network: IpNet) -> Vec<Expression> {
 fn to(network: IpNet) -> Vec<Expression> {
     let version = IpVersion::of(network.addr());
     [version.only(), inside(version.destination(), network)].concat()
+}
+
+/// Matches the packets of a connection whose server, after DNAT, is in `network`, and the ICMP errors about them.
+fn has_server_in(network: IpNet) -> Vec<Expression> {
+    let server = Expression::CtSource { reply: true, ipv6: network.addr().is_ipv6() };
+    [IpVersion::of(network.addr()).only(), inside(server, network)].concat()
 }
 
 pub(super) fn is_mark(mark: u32) -> Vec<Expression> {

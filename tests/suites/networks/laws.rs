@@ -196,7 +196,7 @@ impl Laws {
         for Attempt { flow, source, readable, .. } in &self.probe.attempts[self.first..] {
             let expectation = &self.expected[flow];
             // The threat model lists these exceptions.
-            let is_reply_exempt = expectation.may_reply_astray || asks_host_without_rules(*flow, step);
+            let is_reply_exempt = expectation.may_reply_astray || asks_flushed_host(*flow, step);
             for Sighting { lan, addresses } in readable {
                 let is_exempt = |(_, to)| is_reply_exempt && Some(to) == *source || stale.contains(&to);
                 if expectation.secret_on.contains(lan) && !addresses.is_some_and(is_exempt) {
@@ -303,9 +303,9 @@ impl Laws {
 }
 
 /// Whether a machine asks the NIC of a host whose rules this step has removed.
-fn asks_host_without_rules(flow: Flow, step: &Step) -> bool {
+fn asks_flushed_host(flow: Flow, step: &Step) -> bool {
     let (Party::Machine(_), Address::Nic(host, _)) = (flow.client, flow.to) else { return false };
-    matches!(*step, Step::Disrupt(id, Disruption::Reload | Disruption::Reinstall) if id == host)
+    *step == Step::Disrupt(host, Disruption::Reload)
 }
 
 /// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has passed.

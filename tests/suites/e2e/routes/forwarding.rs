@@ -6,8 +6,9 @@
 //! ```
 
 use anyhow::{Result, ensure};
+use weft_tests::host::{first_address, settle};
 use weft_tests::problems::{Code, follow_remedy};
-use weft_tests::traffic::{reaches, wait_reaches};
+use weft_tests::traffic::{bind_udp, reaches, wait_reaches};
 use weft_tests::{Container, Host, deadline, kernel, scenario};
 
 use super::{SOON, machine};
@@ -64,6 +65,49 @@ fn an_announcer_routes_for_no_stranger_until_it_is_made_a_router() -> Result<()>
         wait_reaches(machine.netns(), app.address(), SOON)?;
         host.expect(&["reset", "--force"])?;
         wait_reaches(stranger.netns(), machine.address(), SOON).map(drop)
+    })
+}
+
+/// An announcer that has just joined gets such packets, because its peers know its subnet before it knows theirs.
+#[test]
+fn a_reply_to_an_unknown_subnet_does_not_take_the_default_route() -> Result<()> {
+    const UNKNOWN: &str = "10.99.7.1";
+    scenario(|fabric| {
+        let mut hosts = [fabric.host_on("host1", &[0, 1])?, fabric.host("host2")?];
+        let [uplink, lan] = [0, 1].map(|nic| hosts[0].addresses()[nic]);
+        hosts[0].launch(&["--routed-subnets", "10.99.1.0/24"])?;
+        hosts[1].launch(&[&uplink.to_string()])?;
+        settle(&mut hosts)?;
+        let [announcer, other] = &hosts;
+        let machine = machine(fabric, 1, lan)?;
+        let internet = super::machine(fabric, 0, uplink)?;
+        let tap = format!(
+            "table ip tap {{ chain tap {{ type filter hook prerouting priority -300; ip daddr {UNKNOWN} counter; }}; }}\n"
+        );
+        kernel::nft(internet.netns(), &tap)?;
+        announcer.netns().ip(&format!("route add default via {}", internet.address()))?;
+        other.netns().ip(&format!("addr add {UNKNOWN} dev lo"))?;
+        let via = first_address(&announcer.expect(&["expose"])?)?;
+        let back = first_address(&other.expect(&["expose"])?)?;
+        other.netns().ip(&format!("route add 10.99.1.0/24 via {via} src {UNKNOWN}"))?;
+
+        let drops = || announcer.status().map(|status| status["drops"]["wrong-interface"].as_u64());
+        let client = other.netns().run(|| bind_udp([0, 0, 0, 0], 0))?;
+        for server in [lan, machine.address()] {
+            let before = drops()?;
+            deadline::until_true("the ICMP error is dropped", SOON, || {
+                client.send_to(b"?", (server, 9))?;
+                let has_leaked = !kernel::nft(internet.netns(), "list table ip tap\n")?.contains("packets 0");
+                ensure!(!has_leaked, "the reply of {server} took the default route");
+                Ok(drops()? > before)
+            })?;
+        }
+
+        // A route of the administrator's own still leads back through the overlay.
+        announcer.netns().ip(&format!("route add {UNKNOWN} via {back}"))?;
+        [lan, machine.address()]
+            .into_iter()
+            .try_for_each(|to| wait_reaches(other.netns(), to, SOON).map(drop))
     })
 }
 
