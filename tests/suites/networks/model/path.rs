@@ -2,7 +2,7 @@
 
 use crate::flows::{Address, Flow, Local, Party};
 use crate::network::Network;
-use crate::scenario::{Container, Host, Lan, Runtime, Version};
+use crate::scenario::{Container, Egress, Host, Lan, Runtime, Version};
 
 pub(super) struct Path {
     /// The source at the far end. There are several if it depends on the owner of a VIP or the choice of an announcer.
@@ -89,7 +89,9 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         .iter()
         .find(|egress| egress.service == client.service && egress.version == flow.version);
     let announcement = network.announcements_of(lan).find(|announcement| announcement.host == host.id);
-    let takes_route = !host.is_on(lan) || !has_gateway || announcement.is_some();
+    let may_use_own_link =
+        has_gateway || (client.runtime == Runtime::Attach && is_exposed_by_vip(network, host));
+    let takes_route = !host.is_on(lan) || !may_use_own_link || announcement.is_some();
     let path = if direct.is_local {
         // The other ports of a VIP are not translated, so they count as external.
         Path { is_private: egress.is_none(), ..direct }
@@ -107,6 +109,13 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
         Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? }
     };
     Some(path.certain_if(has_gateway))
+}
+
+/// A host exposes itself if it is on the LAN of a VIP, or has a container with an egress IP.
+fn is_exposed_by_vip(network: &Network, host: Host) -> bool {
+    let has_user = |egress: &Egress| network.replicas(egress.service).any(|user| user.host == host.id);
+    network.vips.iter().any(|vip| host.is_on(vip.lan))
+        || network.egress.iter().any(|egress| egress.site == host.site || has_user(egress))
 }
 
 fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
