@@ -83,8 +83,8 @@ pub(crate) struct PolicyEngine {
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
     with_host_resolver: BTreeSet<String>,
-    /// The ports that Docker publishes, by container id.
-    docker_ports: BTreeMap<String, Vec<String>>,
+    /// The ports that Docker publishes, by container id; `None` while the plugin does not know them, or has not said.
+    docker_ports: Option<BTreeMap<String, Vec<String>>>,
     /// This host's addresses and published ports, and whether our record may have others.
     host_ports: HostPorts,
     /// Whether there were subnet routes when the host ports were published; `None` if they have changed since.
@@ -272,7 +272,7 @@ impl PolicyEngine {
             return;
         }
         let entry = if self.is_empty() {
-            has_routes.then(|| HostPorts::new(&[], &self.docker_ports, &self.others).truncated())
+            has_routes.then(|| HostPorts::new(&[], None, &self.others).truncated())
         } else {
             Some(self.host_ports.truncated())
         };
@@ -363,9 +363,11 @@ impl PolicyEngine {
 
     /// Notes the containers whose DNS queries Docker forwards from the host, and the ports that it publishes.
     pub(crate) fn follow_docker(&mut self, heartbeat: &DockerHeartbeat) {
-        if self.with_host_resolver != heartbeat.with_host_resolver || self.docker_ports != heartbeat.ports {
+        let has_scanned = heartbeat.has_networks.is_some();
+        let ports = has_scanned.then_some(&heartbeat.ports);
+        if self.with_host_resolver != heartbeat.with_host_resolver || self.docker_ports.as_ref() != ports {
             self.with_host_resolver.clone_from(&heartbeat.with_host_resolver);
-            self.docker_ports.clone_from(&heartbeat.ports);
+            self.docker_ports = ports.cloned();
             self.containers_changed();
         }
     }
@@ -516,7 +518,7 @@ impl PolicyEngine {
         let (enforcement, resolved) = self.compile(policies, pods, first, bridge, workloads);
         self.enforcement = Arc::new(enforcement);
         self.resolved = resolved;
-        self.host_ports = HostPorts::new(&workloads.here, &self.docker_ports, &self.others);
+        self.host_ports = HostPorts::new(&workloads.here, self.docker_ports.as_ref(), &self.others);
         self.host_ports_published = None;
         self.egress_version += 1;
         self.moves = 0;

@@ -38,17 +38,18 @@ pub(crate) struct Publisher {
 }
 
 impl HostPorts {
-    /// Describes this host. `docker_ports` has the ports that Docker publishes, by container id.
+    /// Describes this host. `docker_ports` has the ports that Docker publishes, by container id, if they are known.
     pub(super) fn new(
         here: &[LocalContainer],
-        docker_ports: &BTreeMap<String, Vec<String>>,
+        docker_ports: Option<&BTreeMap<String, Vec<String>>>,
         others: &SecondaryInterfaces,
     ) -> Self {
         let mut host = Self { addresses: others.host_addresses.clone(), ..Self::default() };
         for container in here {
             let mut ports = container.ports.clone();
             let mut proxy = None;
-            if let Some(texts) = docker_ports.get(&container.id) {
+            host.is_truncated |= container.is_docker && docker_ports.is_none();
+            if let Some(texts) = docker_ports.and_then(|ports| ports.get(&container.id)) {
                 ports.extend(texts.iter().filter_map(|text| text.parse::<PublishedPort>().ok()));
                 proxy = others::addresses(others, container).find_map(|address| host.on_link_with(address));
             }
@@ -62,7 +63,7 @@ impl HostPorts {
     /// Returns the part that fits into the record.
     pub(super) fn truncated(&self) -> Self {
         let addresses = self.addresses.iter().copied().take(GOSSIP_LIMIT).collect();
-        let mut part = Self { addresses, ..Self::default() };
+        let mut part = Self { addresses, publishers: Vec::new(), is_truncated: self.is_truncated };
         let mut room = GOSSIP_LIMIT;
         for publisher in &self.publishers {
             if publisher.ports.len() > room {

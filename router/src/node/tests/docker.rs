@@ -122,3 +122,22 @@ fn the_record_has_the_code_of_a_silent_plugin_until_it_returns() {
     heartbeat(&mut bench, Some(true));
     assert!(errors(&bench).unwrap().is_empty());
 }
+
+#[test]
+fn a_port_of_the_host_has_no_verdict_until_the_plugin_has_reported_the_published_ones() {
+    let has_verdict = |bench: &mut Bench| {
+        let [from, to, port] = ["192.0.2.1", "127.0.0.1", "8080"].map(str::to_owned);
+        bench.call(Request::PolicyTest { from, to, port });
+        !words(&bench.quiet()).contains(&"no")
+    };
+    let mut bench = Bench::new();
+    bench.call(policies::apply(&[policies::deny_all()]));
+    bench.quiet();
+    assert!(has_verdict(&mut bench));
+    run(&mut bench, "c1", "web", "weft", Health::Ready);
+    assert!(!has_verdict(&mut bench));
+    heartbeat(&mut bench, None);
+    assert!(!has_verdict(&mut bench), "the plugin has not asked Docker yet");
+    heartbeat(&mut bench, Some(true));
+    assert!(has_verdict(&mut bench));
+}

@@ -147,6 +147,11 @@ impl<'a> Tracer<'a> {
     fn reach_host(&self, dialled: Connection, from: Place<'_>, host: &Host<'_>) -> Result<Outcome, ApiError> {
         let Some((publisher, port)) = host_port(dialled).and_then(|port| host.ports.publisher(&port)) else {
             if host.ports.is_truncated && dialled.port.is_some() {
+                if host.name() == self.overview.settings.me {
+                    return Err(cannot_tell(
+                        "weft-docker has not reported Docker's published ports; try again, or see `weft status`",
+                    ));
+                }
                 let host = &host.record.nickname;
                 return Err(cannot_tell(&format!("only {host} knows all its published ports; ask there")));
             }
