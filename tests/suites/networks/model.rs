@@ -111,11 +111,17 @@ impl Model<'_> {
         expectation
     }
 
-    /// The owner of an egress IP may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that of a container.
+    /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that
+    /// of a container.
     fn may_exceed_mtu(&self, path: &Path, server: &Server) -> bool {
+        let leaves_elsewhere = |source: &Address| match *source {
+            Address::Vip(..) => true,
+            Address::Nic(host, _) => self.client.is_some_and(|client| client.host != host),
+            _ => false,
+        };
         (self.flow.kind, self.flow.version) == (Kind::Fragments, Version::V6)
             && matches!(server.party, Party::Container(_))
-            && path.sources.iter().any(|source| matches!(source, Address::Vip(..)))
+            && path.sources.iter().any(leaves_elsewhere)
     }
 
     fn untrusted(&self) -> impl Iterator<Item = Lan> {
