@@ -107,6 +107,10 @@ impl<'a> Lab<'a> {
     /// Waits until every router knows of the last step, and reads the addresses.
     fn settle(&mut self) -> Result<()> {
         self.nodes.values().try_for_each(|node| node.wait_informed(&self.network))?;
+        // The status lists a route before the reconciler has written its rules.
+        if !self.network.announcements.is_empty() {
+            self.nodes.values().try_for_each(Node::wait_reconciled)?;
+        }
         for station in self.stations.values_mut() {
             station.interfaces = station::interfaces(&station.netns)?;
         }
