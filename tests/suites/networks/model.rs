@@ -114,10 +114,9 @@ impl Model<'_> {
     /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that
     /// of a container.
     fn may_exceed_mtu(&self, path: &Path, server: &Server) -> bool {
-        let leaves_elsewhere = |source: &Address| match *source {
-            Address::Vip(..) => true,
-            Address::Nic(host, _) => self.client.is_some_and(|client| client.host != host),
-            _ => false,
+        let is_remote = |host| self.client.is_some_and(|client| client.host != host);
+        let leaves_elsewhere = |source: &Address| {
+            matches!(source, Address::Vip(..)) || matches!(*source, Address::Nic(host, _) if is_remote(host))
         };
         (self.flow.kind, self.flow.version) == (Kind::Fragments, Version::V6)
             && matches!(server.party, Party::Container(_))
