@@ -35,8 +35,7 @@ use weft_problem::DropReason;
 use super::host_rules::HostRules;
 use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BRIDGE_BITS, BridgeName, marks_of, table_name};
-use crate::nat::rules::is_ours;
-use crate::vip::egress::is_not_ours;
+use crate::nat::rules::{is_not_ours, is_ours};
 use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";

@@ -19,6 +19,7 @@
 //!     ip daddr 127.0.0.0/8 ip daddr != 127.0.0.1 accept
 //!     dnat ip to meta l4proto . th dport map @all-addresses4
 //!   }
+//!   chain misrouted { oifgroup != <ours> ct status dnat ip daddr @containers-4 drop }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
 //! }
 //! ```
@@ -30,15 +31,17 @@
 //! connections are masqueraded, because their replies would bypass the translation or, for 127.0.0.1, be unroutable.
 //! Network policies run between DNAT and SNAT, and therefore see the real client and server.
 
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
+    Hook, IpVersion, accept, destination_port, goto, inside, is, is_dnat, is_protocol, octets, rule, within,
 };
 use weft_nftables::{Chain, CtKey, Element, Expression, Key, Meta, NatMap, Rule, Set, Table};
+use weft_problem::DropReason;
 
 use super::{HostPort, Nat, Reserved};
+use crate::drops::drop;
 use crate::names::GROUP;
 use crate::vxlan::filter::LOOPBACK;
 
@@ -64,21 +67,17 @@ pub(super) fn table(nat: &Nat) -> Table {
     ];
     let mut sets = BTreeMap::new();
     if nat.publishes() {
-        chains.extend([
-            ("prerouting", prerouting()),
-            ("output", output()),
-            (PUBLISHED, published()),
-            ("postrouting", postrouting()),
-        ]);
+        chains.extend([("prerouting", prerouting()), ("output", output()), (PUBLISHED, published())]);
         sets.extend(NatMap::ALL.map(|map| (name(map), map.with(nat.translations()))));
         let ports = nat.translations().map(|translation| Element::Port(translation.port));
         sets.insert(PORTS.to_owned(), Set::new(Key::Port, ports.collect()));
     }
-    Table {
-        flags: 0,
-        chains: chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect(),
-        sets,
+    let chains = chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect();
+    let mut table = Table { flags: 0, chains, sets };
+    if nat.publishes() {
+        add_postrouting(&mut table, &nat.translations().map(|translation| translation.to.ip()).collect());
     }
+    table
 }
 
 /// Returns the rules that protect a port from other programs' DNAT, by translating its connections to their original
@@ -127,8 +126,25 @@ fn published() -> Chain {
     Chain { base: None, rules }
 }
 
+/// Adds the chains that see a connection after DNAT to one of `containers`, and after routing.
+///
+/// While the bridge has no address, the default route matches. It would send the packet unencrypted, so that is dropped.
+pub(crate) fn add_postrouting(table: &mut Table, containers: &BTreeSet<IpAddr>) {
+    let mut misrouted = Vec::new();
+    for version in IpVersion::ALL {
+        let name = version.name("containers");
+        let addresses = containers.iter().copied().filter(|address| IpVersion::of(*address) == version);
+        let to_one = version.destination().within(&name);
+        let parts = [is_not_ours(Meta::GroupOut), is_dnat(), version.only(), to_one];
+        misrouted.push(drop(DropReason::WrongInterface, parts.concat()));
+        table.sets.insert(name, Set::new(version.key(), addresses.map(Element::Address).collect()));
+    }
+    table.chains.insert("misrouted".to_owned(), Hook::Postrouting.nat(FIRST, misrouted));
+    table.chains.insert("postrouting".to_owned(), masquerade());
+}
+
 /// Returns the chain that masquerades connections with the hairpin label.
-pub(crate) fn postrouting() -> Chain {
+fn masquerade() -> Chain {
     let has_label = vec![
         Expression::Ct(CtKey::Labels),
         Expression::Masked(HAIRPIN.into()),
@@ -149,6 +165,10 @@ fn to_this_host() -> Vec<Expression> {
 
 pub(crate) fn is_ours(group: Meta) -> Vec<Expression> {
     vec![Expression::Meta(group), is(&GROUP.to_ne_bytes())]
+}
+
+pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
+    vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
 }
 
 pub(crate) fn set_label() -> Vec<Expression> {

@@ -38,8 +38,7 @@ use weft_problem::DropReason;
 use super::conditions::add_addresses;
 use super::{EVALUATE, End, Isolated, PRIORITY, add_chain, icmp, is_state, midstream};
 use crate::drops::Blame;
-use crate::nat::rules::is_ours;
-use crate::vip::egress::is_not_ours;
+use crate::nat::rules::{is_not_ours, is_ours};
 
 const SECONDARY: &str = "secondary";
 const RESTRICTED: &str = "restricted";

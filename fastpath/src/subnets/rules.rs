@@ -50,9 +50,9 @@ use crate::MacAddr;
 use crate::drops::drop;
 use crate::names::{BridgeName, has_mark, route_marks_of, table_name};
 use crate::nat::Reserved;
-use crate::nat::rules::is_ours;
+use crate::nat::rules::{is_not_ours, is_ours};
 use crate::vip::DesiredVips;
-use crate::vip::egress::{is_not_ours, is_not_unicast, marked, set_mark, suppress_redirects};
+use crate::vip::egress::{is_not_unicast, marked, set_mark, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";

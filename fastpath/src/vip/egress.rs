@@ -43,8 +43,8 @@ use super::ingress::name_for;
 use super::{DesiredVips, Egress};
 use crate::MacAddr;
 use crate::drops::drop;
-use crate::names::{BRIDGE_BITS, BridgeName, GROUP, marks_of, route_marks_of, stable_hash, table_name};
-use crate::nat::rules::is_ours;
+use crate::names::{BRIDGE_BITS, BridgeName, marks_of, route_marks_of, stable_hash, table_name};
+use crate::nat::rules::{is_not_ours, is_ours};
 
 const WHAT: &str = "VIP egress";
 const BRIDGES: &str = "bridges";
@@ -182,10 +182,6 @@ fn from_another_host() -> Vec<Expression> {
 pub(super) fn is_routed_here() -> Vec<Expression> {
     let from_a_bridge = ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1]);
     [is_ours(Meta::GroupIn), is_ethernet(), from_a_bridge].concat()
-}
-
-pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
-    vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
 }
 
 pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {

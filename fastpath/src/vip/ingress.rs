@@ -12,6 +12,7 @@
 //!     numgen inc mod 2 0 dnat to 10.32.0.5:8443                       on this host
 //!     ct label set 126 dnat to 10.40.0.7:8443                         on another host
 //!   }
+//!   chain misrouted { oifgroup != <ours> ct status dnat ip daddr @containers-4 drop }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
 //!   chain input { ip daddr @closed4 meta l4proto != icmp fib daddr type local goto closed }
 //!   chain closed { ct direction reply accept; drop }
@@ -45,7 +46,7 @@ use super::{Backend, DesiredVips};
 use crate::drops::drop;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Protocol;
-use crate::nat::rules::{is_ours, postrouting, set_label};
+use crate::nat::rules::{add_postrouting, is_ours, set_label};
 
 const WHAT: &str = "VIP ingress";
 /// The priority of the DNAT chains: just before `NF_IP_PRI_NAT_DST`. A VIP's ports thus take precedence over ports that
@@ -109,7 +110,8 @@ fn persistent(vips: &DesiredVips) -> Table {
         table.chains.entry(chain.to_owned()).or_default().rules.extend(input.clone());
     }
     table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
-    table.chains.insert("postrouting".to_owned(), postrouting());
+    let backends = vips.ingress.values().flatten().map(|backend| backend.address.ip());
+    add_postrouting(&mut table, &backends.collect());
     table
 }
 

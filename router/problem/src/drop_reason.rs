@@ -74,7 +74,7 @@ drop_reasons! {
 
     // Subnet routes and VIPs.
     NoAnnouncer = "no-announcer": "no route to the announcer",
-    WrongInterface = "wrong-interface": "to or from a routed subnet, on an interface that does not lead there",
+    WrongInterface = "wrong-interface": "for a container, or to or from a routed subnet, on an interface that does not lead there",
     NotARouter = "not-a-router": "between two NICs, while net.ipv4.ip_forward is 0",
     NoExternalAccess = "no-external-access": "no external access",
     UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote container",

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use weft_tests::cni::{Attachment, Conflist, Runtime, addresses, network, network_with, runtime};
 use weft_tests::deadline::until_true;
 use weft_tests::problems::{Code, find, follow_remedy};
-use weft_tests::{Container, Fabric, Host, Netns, frames, scenario, stray};
+use weft_tests::{Container, Fabric, Host, Netns, frames, kernel, scenario, stray};
 
 const SOON: Duration = Duration::from_secs(20);
 /// How long to wait for a packet that must not arrive.
@@ -146,7 +146,7 @@ fn a_port_is_open_to_all_clients_when_add_returns_even_behind_a_chain_that_drops
         ensure!(!connects(host, "127.0.0.53:8080".parse()?)?, "a pod can replace systemd-resolved");
         let plan = node.host.expect(&["doctor", "--plan"])?;
         ensure!(!plan.contains("host ports"), "the table is not read as it was written: {plan}");
-        weft_tests::kernel::check_saved_ruleset(host)
+        kernel::check_saved_ruleset(host)
     })
 }
 
@@ -235,6 +235,53 @@ fn a_client_that_keeps_sending_gets_through_after_reloads_and_restarts() -> Resu
         ensure!(!arrives(&client, to, &web.udp)?);
         launch(&mut node.host)?;
         until_true("the port is open again", SOON, || arrives(&client, to, &web.udp)).map(drop)
+    })
+}
+
+/// A new host writes its NAT rules before its bridge has an address.
+#[test]
+fn a_packet_for_a_published_port_or_a_vip_never_takes_the_default_route() -> Result<()> {
+    const TAP: &str = "table inet tap { chain tap { type filter hook prerouting priority -300; \
+                       meta l4proto udp th dport 80 counter; }; }\n";
+    scenario(|fabric| {
+        let mut node = Node::new(fabric)?;
+        shell(node.host.netns(), "sysctl -w net.ipv4.ip_forward=1")?;
+        let web = node.pod("web", &[port("udp", 5353)])?;
+        let (host, outside) = (&mut node.host, node.outside.netns());
+        let mut backend = fabric.container("backend")?;
+        let server = udp(backend.netns(), "[::]:80")?;
+        host.attach_with(&mut backend, &["--name", "backend"])?;
+        let mut ports: Vec<(SocketAddr, _)> =
+            vec![((host.address(), 5353).into(), &web.udp), ("[fd99::1]:5353".parse()?, &web.udp)];
+        for vip in ["10.99.0.50:443", "[fd99::50]:443"] {
+            host.expect(&["publish", &format!("{vip}/udp"), "backend:80"])?;
+            ports.push((vip.parse()?, &server));
+        }
+        let all_work = || {
+            ports.iter().try_for_each(|(to, server)| {
+                let client = udp(outside, "[::]:0")?;
+                until_true(&to.to_string(), SOON, || arrives(&client, *to, server)).map(drop)
+            })
+        };
+        host.netns().ip(&format!("route add default via {}", node.outside.address()))?;
+        host.netns().ip("route add default via fd99::9")?;
+        all_work()?;
+        kernel::nft(outside, TAP)?;
+
+        host.freeze()?;
+        host.netns().ip("addr flush dev weft scope global")?;
+        for (to, server) in &ports {
+            ensure!(!arrives(&udp(outside, "[::]:0")?, *to, server)?);
+            let has_leaked = !kernel::nft(outside, "list table inet tap\n")?.contains("packets 0");
+            ensure!(!has_leaked, "the packet for {to} took the default route");
+        }
+        host.thaw()?;
+        until_true("every drop is counted", SOON, || {
+            let drops = &host.status()?["drops"];
+            ensure!(drops["wrong-interface"] == ports.len(), "{drops}");
+            Ok(true)
+        })?;
+        all_work()
     })
 }
 
