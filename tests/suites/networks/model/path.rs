@@ -104,6 +104,9 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
             path.sources.push(own);
             path.may_end_at_owner = matches!(flow.to, Address::Vip(..));
         }
+        // An owner that is not on an announced LAN takes the subnet route to it.
+        path.sources
+            .extend(by_announcer(network, own, flow.to).into_iter().flat_map(|routed| routed.sources));
         Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
     } else {
         Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? }
