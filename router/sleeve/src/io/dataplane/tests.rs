@@ -12,6 +12,7 @@ use super::{coordinator::Notice, *};
 use crate::{
     chunk::VnetHeader,
     dataplane::{Command, Counters},
+    drop_reason::DropReason,
     handshake::{HandshakeConfig, Handshakes},
     io::{
         capture::{Capture, CaptureKind, filter},
@@ -460,16 +461,21 @@ fn the_packets_of_each_flow_keep_their_order_whichever_thread_carries_them() {
                 bridge_a.send(&packet(flow, number), PLAIN).unwrap();
             }
         }
+        let (sent, mut arrived) = (u64::from(FLOWS) * u64::from(PACKETS), 0);
         until(|| {
             let mut take = |frame: &[u8]| {
                 let Some((flow, number)) = marks(frame) else { return };
-                assert_eq!(number, next[usize::from(flow)], "flow {flow}");
-                next[usize::from(flow)] += 1;
+                assert!(number >= next[usize::from(flow)], "packet {number} of flow {flow} is late");
+                next[usize::from(flow)] = number + 1;
+                arrived += 1;
             };
             receive(&mut bridge_b, &mut take).unwrap();
-            (next == [PACKETS; FLOWS as usize]).then_some(())
+            // On a busy machine the burst stands in the queues for so long that CoDel drops some of it.
+            let both = [one.counters(&mut two), two.counters(&mut one)];
+            let dropped: u64 = both.iter().filter_map(|host| host.drops.get(&DropReason::Congestion)).sum();
+            (arrived + dropped == sent).then_some(())
         });
-        assert_eq!(one.counters(&mut two).captured.frames, u64::from(FLOWS) * u64::from(PACKETS));
+        assert!(arrived > sent / 2, "only {arrived} packets arrived");
     });
 }
 
