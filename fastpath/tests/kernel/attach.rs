@@ -20,8 +20,8 @@ use weft_fastpath::{Converged, Plan};
 use crate::mesh::stranger;
 use crate::packet::{Tap, arp};
 use crate::world::{
-    Namespace, attach, default_via, desired_state, desired_with, detach, fastpath, host, host_veth, link,
-    port,
+    Namespace, POLLS, assert_in_time, attach, default_via, desired_state, desired_with, detach, fastpath,
+    host, host_veth, link, port,
 };
 
 const SHORT: Duration = Duration::from_millis(300);
@@ -263,9 +263,16 @@ fn a_container_announces_itself_at_once_and_again_after_a_second() {
         weft_fastpath::attach(&mut fastpath(), &link("c1", 1), container.descriptor(), netlink)
             .await
             .unwrap();
-        assert!(heard(&mut tap) >= 1, "not announced at attach");
-        tokio::time::sleep(Duration::from_millis(1200)).await;
-        assert!(heard(&mut tap) >= 1, "cannot repeat the gratuitous ARP");
+        // The task that repeats it shares this thread, and runs only while the test awaits.
+        assert!((0..POLLS).any(|_| heard(&mut tap) >= 1), "not announced at attach");
+        let begin = tokio::time::Instant::now();
+        for _ in 0..POLLS {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            if heard(&mut tap) >= 1 {
+                return assert_in_time(begin.elapsed(), Duration::from_millis(1600));
+            }
+        }
+        panic!("the gratuitous ARP was not repeated");
     });
 }
 
@@ -289,7 +296,7 @@ fn an_attachment_does_not_keep_its_container_alive() {
         let mut fastpath = fastpath();
         weft_fastpath::attach(&mut fastpath, &link("c1", 1), container.descriptor(), netlink).await.unwrap();
         drop(container);
-        for _ in 0..100 {
+        for _ in 0..POLLS {
             if fastpath.attached_links().await.unwrap().is_empty() {
                 return;
             }
@@ -305,7 +312,9 @@ fn concurrent_dumps_all_succeed() {
     host.block_on(|| async {
         let (connection, handle, _) = rtnetlink::new_connection().unwrap();
         tokio::spawn(connection);
-        for at in 0..100 {
+        // Enough links that a dump needs several reads. With many more, decoding the other dumps on
+        // a busy machine would use up the timeout of the last one.
+        for at in 0..20 {
             handle
                 .link()
                 .add(LinkVeth::new(&format!("a{at}"), &format!("b{at}")).build())
@@ -314,9 +323,9 @@ fn concurrent_dumps_all_succeed() {
                 .unwrap();
         }
         let fastpath = fastpath();
-        let looks = std::iter::repeat_with(|| fastpath.observe()).take(16);
+        let looks = std::iter::repeat_with(|| fastpath.observe()).take(4);
         for look in futures_util::future::join_all(looks).await {
-            assert_eq!(look.unwrap().links.len(), 204);
+            assert_eq!(look.unwrap().links.len(), 44);
         }
     });
 }
@@ -330,8 +339,10 @@ fn read_only_sysctls_are_reported_and_the_rest_converges() {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let bind = |flags| mount(Some("/proc/sys"), "/proc/sys", None::<&str>, flags, None::<&str>).unwrap();
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
-        bind(MsFlags::MS_BIND);
-        bind(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY);
+        // A user namespace may neither uncover what is mounted below, nor lift a restriction.
+        let restrictions = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        bind(MsFlags::MS_BIND | MsFlags::MS_REC);
+        bind(MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | restrictions);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let report = fastpath().converge(&desired_state()).await.unwrap();

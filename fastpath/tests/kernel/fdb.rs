@@ -173,30 +173,36 @@ fn entries_age_unless_they_are_refreshed_and_then_frames_are_flooded() {
     let desired = wants(1, Underlay::V4, 1..=2);
     let mut frame = arp_request(mac(1).octets(), [10, 32, 0, 1], [10, 32, 0, 99]);
     frame[..6].copy_from_slice(&mac(2).octets());
-    let entries = || mesh.hosts[0].run(|| run("bridge", "fdb show dev weft-vx"));
-    let here = |text: &str| text.lines().filter(|line| line.starts_with("0a:58:0a:20:00:02")).count();
-    mesh.hosts[0].run(|| {
-        run("ip", "link set weft type bridge ageing_time 200"); // in hundredths of a second
-        run("ip", "link set weft-vx type vxlan ageing 2");
-    });
+    // The seconds since the last activity of the bridge's entry, and of the VXLAN device's.
+    let ages = || -> Vec<u64> {
+        let entries = mesh.hosts[0].run(|| run("bridge", "-statistics fdb show dev weft-vx"));
+        let ours = entries.lines().filter(|line| line.starts_with("0a:58:0a:20:00:02"));
+        let times = ours.filter_map(|line| line.split(' ').find_map(|word| word.split_once('/')));
+        times.map(|(used, updated)| u64::min(used.parse().unwrap(), updated.parse().unwrap())).collect()
+    };
+    // Refreshing against a short ageing time would be a race, which a busy machine loses.
     mesh.hosts[0].block_on(|| async {
         let fastpath = fastpath();
-        for _ in 0..20 {
-            sleep(Duration::from_millis(500)).await;
-            fastpath.entries.refresh(&desired.fdb()).await.unwrap();
-        }
-        assert_eq!(here(&entries()), 2, "after ten seconds");
+        sleep(Duration::from_millis(3500)).await;
+        assert!(ages().iter().all(|age| *age >= 2), "{:?}", ages());
+        let refreshed = tokio::time::Instant::now();
+        fastpath.entries.refresh(&desired.fdb()).await.unwrap();
+        let ages = ages();
+        assert_eq!(ages.len(), 2);
+        assert!(ages.iter().all(|age| *age <= refreshed.elapsed().as_secs() + 1), "{ages:?}");
         assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
     });
     assert_eq!(seen_by(&mesh, &containers, &frame), (false, true), "by VXLAN only");
     mesh.hosts[0].block_on(|| async {
-        for _ in 0..60 {
+        run("ip", "link set weft type bridge ageing_time 200"); // in hundredths of a second
+        run("ip", "link set weft-vx type vxlan ageing 2");
+        for _ in 0..120 {
             sleep(Duration::from_millis(500)).await;
-            if here(&entries()) == 0 {
+            if ages().is_empty() {
                 return;
             }
         }
-        panic!("still there: {}", entries());
+        panic!("still there: {:?}", ages());
     });
     assert_eq!(seen_by(&mesh, &containers, &frame), (true, true), "flooded");
     let request = arp_request(mac(1).octets(), [10, 32, 0, 1], [10, 32, 0, 2]);

@@ -16,6 +16,8 @@ use weft_fastpath::{
 
 /// The MTU of everything in these tests.
 pub(crate) const MTU: u32 = 1450;
+/// How often a test looks for something that must happen. Only a busy machine needs more than a few.
+pub(crate) const POLLS: usize = 1500;
 
 /// A private network namespace, which is destroyed on drop.
 pub(crate) struct Namespace {
@@ -83,7 +85,7 @@ impl Namespace {
     /// Waits until the interface is gone. The kernel deletes the devices of a destroyed namespace asynchronously.
     pub(crate) fn wait_without(&self, name: &str) {
         self.block_on(|| async {
-            for _ in 0..1500 {
+            for _ in 0..POLLS {
                 if nix::net::if_::if_nametoindex(name).is_err() {
                     return;
                 }

@@ -210,12 +210,18 @@ async fn idle_connections_do_not_lock_out_a_gateway() {
     let first = Router::gateway(1, keyring, &[]).await;
     let contact = first.quic();
     let mut strangers = gateway_transport(LOOPBACK).await;
-    for number in 0..100 {
-        // Nothing is sent, so the stream never begins.
-        strangers.execute(Output::Dial { connection: ConnectionId(number), target: Target::quic(contact) });
+    // Nothing is sent, so the streams never begin.
+    let dial = |number| Output::Dial { connection: ConnectionId(number), target: Target::quic(contact) };
+    // One at a time: on a busy machine, simultaneous handshakes would all exceed the dial timeout.
+    for number in 0..32 {
+        strangers.execute(dial(number));
+        while !matches!(
+            timeout(LIMIT, strangers.next()).await.expect("the dial succeeds"),
+            TransportEvent::Input(Input::Dialed { .. })
+        ) {}
     }
-    for _ in 0..32 {
-        assert!(matches!(strangers.next().await, TransportEvent::Input(Input::Dialed { .. })));
+    for number in 32..100 {
+        strangers.execute(dial(number));
     }
     let second = gateway_transport("127.0.0.2".parse().unwrap()).await;
     let mut routers = vec![first, Router::with(second, 2, keyring, vec![Target::quic(contact)])];
