@@ -1,137 +1,167 @@
-//! Shared by all demos: terminal output (headings, commands and check marks), the health check, and cleanup on exit.
+//! What the demos and the playground share: machines, a terminal to type on, and a web server.
 
-use std::io::{IsTerminal, Write};
+use std::io::{BufRead as _, BufReader, IsTerminal, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use weft_testbed::{Fabric, Host, deadline, scenario};
+use anyhow::{Context as _, Result, ensure};
+use weft_testbed::{Fabric, Machine, deadline};
 
-/// The codes of the problems that a demo provokes when it stops a router or cuts a link.
-pub const OUTAGE: &[&str] =
-    &["peer-unreachable", "site-unreachable", "target-unreachable", "datapath-failed", "addresses-stranded"];
-/// How long a provoked problem may outlast its cause.
-const RECOVERY: Duration = Duration::from_secs(30);
+/// How long the cluster may take to follow a change.
+pub const CONVERGENCE: Duration = Duration::from_secs(20);
+/// The VIP of the README.
+pub const VIP: &str = "192.0.2.50";
+/// The pause after each line, so that a reader can follow.
+const READING_PACE: Duration = Duration::from_millis(100);
 
-/// Runs a demo on a fresh underlay. The first step that fails ends it with an error.
-pub fn run(demo: impl FnOnce(&Fabric, &mut Narrator) -> Result<()>) -> ExitCode {
-    if let Err(error) = scenario::clean_up_when_interrupted(|| {}) {
-        return failed(&error);
-    }
-    match scenario::run(|fabric| demo(fabric, &mut Narrator::new())) {
+/// Runs a demo on an underlay that ends with this process. The first step that fails ends it.
+pub fn run(demo: impl FnOnce(&Fabric, &mut Terminal) -> Result<()>) -> ExitCode {
+    match Fabric::private().and_then(|fabric| demo(&fabric, &mut Terminal::new())) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failed(&error),
+        Err(error) => {
+            // The terminal may be closed by now.
+            let _ = writeln!(std::io::stderr(), "\nfailed: {error:#}");
+            ExitCode::FAILURE
+        }
     }
 }
 
-#[expect(clippy::print_stderr, reason = "the final error message of a binary")]
-fn failed(error: &anyhow::Error) -> ExitCode {
-    eprintln!("\nthe demo failed: {error:#}");
-    ExitCode::FAILURE
-}
-
-/// Checks that no router reports an error, once the problems with the `provoked` codes have ended.
+/// Copies `weft` into the `PATH` of each machine.
 ///
 /// # Errors
-/// When a router reports another error, or a provoked problem lasts.
-pub fn ensure_healthy(hosts: &[Host], provoked: &[&str]) -> Result<()> {
-    let is_provoked = |problem: &Value| provoked.iter().any(|code| problem["code"] == *code);
+/// When the copy fails.
+pub fn install(machines: &[Machine]) -> Result<()> {
+    machines.iter().try_for_each(|machine| machine.shell("install weft /usr/local/bin").map(drop))
+}
+
+/// Makes a cluster of the first three machines, with the lines of the README.
+///
+/// # Errors
+/// When a command fails.
+pub fn quick_start(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    terminal.run(&hosts[0], "weft init")?;
+    terminal.run(&hosts[1], "ssh host1 weft token --admin | weft join -")?;
+    terminal.run(&hosts[2], "ssh host1 weft token | weft join -")?;
+    wait_healthy(&hosts[..3])
+}
+
+/// Waits until these hosts reach each other, and none reports a problem.
+///
+/// # Errors
+/// With the status of a host that does not get there.
+pub fn wait_healthy(hosts: &[Machine]) -> Result<()> {
+    let healthy = format!("is healthy: {} peer", hosts.len() - 1);
+    hosts.iter().try_for_each(|host| wait_output(host, "weft status", &healthy).map(drop))
+}
+
+/// Repeats a command that changes nothing, until it prints `expected`. Returns that output.
+fn wait_output(machine: &Machine, command: &str, expected: &str) -> Result<String> {
+    let what = format!("`{command}` on {} prints {expected:?}", machine.host().name());
+    let (output, _) = deadline::until(&what, CONVERGENCE, || {
+        let outcome = machine.run(command, "")?;
+        let output = outcome.stdout + &outcome.stderr;
+        ensure!(output.contains(expected), "it prints\n{output}");
+        Ok(Some(output))
+    })?;
+    Ok(output)
+}
+
+/// Attaches a container with this name on each host, and starts a web server on its port 80.
+///
+/// # Errors
+/// When a command fails.
+pub fn start_containers(name: &str, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    let command = format!("ip netns add {name}; weft attach {name}");
+    terminal.prompt(if let [only] = hosts { only.host().name() } else { "each" }, &command)?;
     for host in hosts {
-        let status = host.wait_status("it has recovered", RECOVERY, |status| {
-            status["problems"].as_array().is_some_and(|problems| !problems.iter().any(is_provoked))
-        })?;
-        for problem in status["problems"].as_array().context("the status has no list of problems")? {
-            ensure!(
-                problem["severity"] != "error",
-                "{} reports an error: {}",
-                host.name(),
-                problem["message"]
-            );
-        }
+        host.shell(&command)?;
+        let listener = host.netns(name)?.run(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?))?;
+        let page = format!("hello from {name} on {}\n", host.host().name());
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                // A client that gives up is part of the demo.
+                let _ = serve(&client, &page);
+            }
+        });
     }
     Ok(())
 }
 
-/// Narrates a demo on standard output at reading pace, in colour on a terminal.
-pub struct Narrator {
-    colour: bool,
+fn serve(mut client: &TcpStream, page: &str) -> std::io::Result<()> {
+    client.set_read_timeout(Some(Duration::from_secs(1)))?;
+    for header in BufReader::new(client).lines() {
+        if header?.is_empty() {
+            break;
+        }
+    }
+    let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{page}", page.len());
+    client.write_all(response.as_bytes())
+}
+
+/// Runs commands on machines, and shows them on standard output.
+///
+/// Every method fails when standard output is closed.
+pub struct Terminal {
+    has_colour: bool,
     steps: u32,
 }
 
-impl Narrator {
-    /// Uses colour if standard output is a terminal and `NO_COLOR` is not set.
+impl Terminal {
     fn new() -> Self {
-        let colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        Self { colour, steps: 0 }
-    }
-
-    fn paint(&self, code: &str, text: &str) -> String {
-        if self.colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+        let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+        Self { has_colour, steps: 0 }
     }
 
     /// Prints a plain line.
-    ///
-    /// # Errors
-    /// When standard output is closed.
     pub fn line(&self, text: &str) -> Result<()> {
-        let mut out = std::io::stdout().lock();
-        writeln!(out, "{text}")?;
-        Ok(out.flush()?)
+        writeln!(std::io::stdout(), "{text}")?;
+        deadline::pause(READING_PACE);
+        Ok(())
     }
 
     /// Prints the numbered heading of the next step.
-    ///
-    /// # Errors
-    /// When standard output is closed.
     pub fn step(&mut self, title: &str) -> Result<()> {
         self.steps += 1;
-        deadline::pause(Duration::from_millis(400));
-        let heading = self.paint("1;36", &format!("{}  {title}", self.steps));
-        self.line(&format!("\n{heading}"))?;
-        deadline::pause(Duration::from_millis(200));
-        Ok(())
+        self.line(&self.paint("1;36", &format!("\n{}. {title}", self.steps)))
     }
 
-    /// Prints a command behind the shell prompt of a host.
-    ///
-    /// # Errors
-    /// When standard output is closed.
-    pub fn command(&self, host: &str, command: &str) -> Result<()> {
+    /// Prints what the demo does to the underlay, or sees there.
+    pub fn note(&self, text: &str) -> Result<()> {
+        self.line(&self.paint("33", &format!("* {text}")))
+    }
+
+    /// Runs a command once, without showing its output. It must succeed.
+    pub fn run(&self, machine: &Machine, command: &str) -> Result<String> {
+        self.prompt(machine.host().name(), command)?;
+        machine.shell(command)
+    }
+
+    /// As [`Self::run`], and shows the first line of the output.
+    pub fn show(&self, machine: &Machine, command: &str) -> Result<String> {
+        let output = self.run(machine, command)?;
+        self.excerpt(&output, "")
+    }
+
+    /// Shows a command that changes nothing, and the first line of its output with `expected`.
+    /// The command is repeated until it prints that, because the demo types faster than a person.
+    pub fn check(&self, machine: &Machine, command: &str, expected: &str) -> Result<String> {
+        self.prompt(machine.host().name(), command)?;
+        self.excerpt(&wait_output(machine, command, expected)?, expected)
+    }
+
+    fn excerpt(&self, output: &str, words: &str) -> Result<String> {
+        let line = output.lines().find(|line| line.contains(words)).context("there is no output")?;
+        self.line(&self.paint("32", line))?;
+        Ok(line.to_owned())
+    }
+
+    fn prompt(&self, host: &str, command: &str) -> Result<()> {
         let prompt = self.paint("2", &format!("{host} #"));
-        self.line(&format!("   {prompt} {command}"))?;
-        deadline::pause(Duration::from_millis(120));
-        Ok(())
+        self.line(&format!("{prompt} {}", command.replace('\n', "\n> ")))
     }
 
-    /// Prints the output of a command.
-    ///
-    /// # Errors
-    /// When standard output is closed.
-    pub fn answer(&self, text: &str) -> Result<()> {
-        for line in text.trim_end().lines() {
-            self.line(format!("     {line}").trim_end())?;
-        }
-        Ok(())
-    }
-
-    /// Prints a verified result with a check mark.
-    ///
-    /// # Errors
-    /// When standard output is closed.
-    pub fn outcome(&self, text: &str) -> Result<()> {
-        let tick = self.paint("1;32", "✓");
-        self.line(&format!("   {tick} {text}"))?;
-        deadline::pause(Duration::from_millis(120));
-        Ok(())
-    }
-
-    /// Prints the closing summary.
-    ///
-    /// # Errors
-    /// When standard output is closed.
-    pub fn close(&self, text: &str) -> Result<()> {
-        let text = self.paint("1;32", text);
-        self.line(&format!("\n{text}"))
+    fn paint(&self, code: &str, text: &str) -> String {
+        if self.has_colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 }

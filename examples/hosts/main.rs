@@ -1,238 +1,117 @@
-//! Demo: from first launch to a healed partition, with each host and container a network namespace on this machine.
+//! Demo: the README's story, in its commands. Hosts and containers are namespaces on this machine.
 //!
 //! ```text
-//!   c1         c2         c3         c4
-//!    │          │          │          │          one Ethernet, made by weft
-//!   host1 ──── host2 ──── host3 ──── host4       the underlay, 10.99.0.1 … 10.99.0.4
+//!   app web    db web     job web
+//!    host1      host2      host3      laptop
+//!   ───┴──────────┴──────────┴──────────┴───      the LAN, 192.0.2.0/24
 //! ```
 //!
-//! Every step verifies its result, and the first failure ends the demo with an error. It cleans up after itself.
+//! Every step checks its result, and the first failure ends the demo.
 
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
-use std::process::{Command, ExitCode};
-use std::time::Duration;
+use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
-use weft_examples::{Narrator, OUTAGE, ensure_healthy};
-use weft_testbed::traffic::{Echo, Flow, carry, pattern, ping, wait_reaches};
-use weft_testbed::{Container, Fabric, Host, deadline, host};
+use anyhow::{Context as _, Result, ensure};
+use weft_examples::{CONVERGENCE, Terminal, VIP, install, quick_start, start_containers, wait_healthy};
+use weft_testbed::host::first_address;
+use weft_testbed::sniff::Sniffer;
+use weft_testbed::{Fabric, Machine};
 
-/// How long a ping may take to be answered when a link has just come up.
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
+const APPLY_POLICY: &str = "weft policy apply - <<EOF
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: db},
+ spec: {podSelector: {matchLabels: {name: db}},
+        ingress: [{from: [{podSelector: {matchLabels: {name: app}}}]}]}}
+EOF";
 
 fn main() -> ExitCode {
     weft_examples::run(demo)
 }
 
-fn demo(fabric: &Fabric, narrator: &mut Narrator) -> Result<()> {
-    let begin = deadline::now();
-    narrator.line("Weft: a layer 2 overlay for containers on several hosts, without a datastore.")?;
-    let mut hosts = fabric.hosts(3)?;
-    let mut containers = Vec::new();
-    launch(&mut hosts, narrator)?;
-    attach(fabric, &hosts, &mut containers, narrator)?;
-    reach(&containers, narrator)?;
-    copy_a_file(fabric, &containers, narrator)?;
-    show_status(&hosts, narrator)?;
-    join_a_fourth(fabric, &mut hosts, &mut containers, narrator)?;
-    kill_and_restart(&mut hosts, &mut containers, narrator)?;
-    partition_and_heal(fabric, &hosts, &containers, narrator)?;
-    let took = begin.elapsed().as_secs();
-    narrator.close(&format!(
-        "Done in {took} s: an encrypted gossip mesh, IPAM without a datastore, a host added at runtime, \
-         recovery from a router crash, and a partition healed without duplicate addresses."
+fn demo(fabric: &Fabric, terminal: &mut Terminal) -> Result<()> {
+    let hosts = Machine::several(fabric, 3)?;
+    install(&hosts)?;
+
+    terminal.step("Three hosts form a cluster")?;
+    quick_start(&hosts, terminal)?;
+    terminal.check(&hosts[2], "weft status", "is healthy")?;
+
+    terminal.step("Containers reach each other by name")?;
+    start_containers("app", &hosts[..1], terminal)?;
+    start_containers("db", &hosts[1..2], terminal)?;
+    terminal.check(&hosts[1], "ip netns exec db ping -c 1 app", "bytes from")?;
+
+    terminal.step("A capture on the LAN shows only ciphertext")?;
+    capture(fabric, &hosts[0], terminal)?;
+
+    terminal.step("A policy lets only app reach db")?;
+    start_containers("web", &hosts, terminal)?;
+    terminal.run(&hosts[0], APPLY_POLICY)?;
+    terminal.check(&hosts[0], "ip netns exec web ping -c 1 -W 1 db", "100% packet loss")?;
+    terminal.check(&hosts[0], "ip netns exec app ping -c 1 -W 1 db", "1 received")?;
+
+    terminal.step("A virtual IP survives a dead host")?;
+    fail_over(fabric, &hosts, terminal)?;
+
+    terminal.step("Both sides of a partition keep working, and it heals by itself")?;
+    partition(fabric, &hosts, terminal)?;
+
+    terminal.step("A host is locked out")?;
+    lock_out(&hosts, terminal)?;
+
+    terminal.line("\nTo type these commands yourself, run `make playground`.")
+}
+
+fn capture(fabric: &Fabric, host: &Machine, terminal: &Terminal) -> Result<()> {
+    const WORDS: &str = "hello from db";
+    let lan = Sniffer::start(fabric.netns(), WORDS.as_bytes())?;
+    let container = Sniffer::start(&host.netns("app")?, WORDS.as_bytes())?;
+    terminal.check(host, "ip netns exec app curl -m 2 db", WORDS)?;
+    let lan = lan.finish()?;
+    let container = container.finish()?;
+    ensure!(container.marked > 0 && lan.udp.contains_key(&6783), "a capture missed the reply");
+    ensure!(lan.marked == 0, "the reply is readable on the LAN");
+    terminal.note(&format!(
+        "frames with these words: {} of {} in app, {} of {} on the LAN",
+        container.marked, container.frames, lan.marked, lan.frames
     ))
 }
 
-fn launch(hosts: &mut [Host], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Found a cluster on one host, and join two more")?;
-    narrator.command("host1", "(umask 077; weft secret generate > /etc/weft/secret)  # copy it to all")?;
-    let secret = hosts[0].expect(&["secret", "generate"])?;
-    hosts.iter_mut().for_each(|host| host.set_secret(secret.trim()));
-    let (founder, others) = hosts.split_first_mut().context("there are no hosts")?;
-    let launched = deadline::now();
-    narrator.command("host1", "weft launch --secret-file /etc/weft/secret")?;
-    founder.launch(&[])?;
-    narrator.command("host1", "weft found")?;
-    let status = founder.found()?;
-    let cluster = status["cluster_id"].as_str().context("host1 has no cluster ID")?;
-    let address = founder.address().to_string();
-    let arguments = ["--cluster-id", cluster, &address];
-    for host in others {
-        let command = format!("weft launch --secret-file /etc/weft/secret {}", arguments.join(" "));
-        narrator.command(host.name(), &command)?;
-        host.launch(&arguments)?;
-    }
-    narrator.line("   On real hosts, `weft init` and `weft join` do all this, and install a service.")?;
-    host::settle(hosts)?;
-    narrator.outcome(&format!(
-        "the mesh is ready {:.1} s after the first launch",
-        launched.elapsed().as_secs_f64()
-    ))
+fn fail_over(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    let laptop = Machine::numbered(fabric, fabric.host("laptop")?, 100)?;
+    let published = terminal.show(&hosts[0], &format!("weft publish {VIP}:80 web:80"))?;
+    let owner = hosts.iter().find(|host| published.ends_with(host.host().name()));
+    let owner = owner.context("the VIP has no owner")?;
+
+    terminal.note(&format!("{} dies", owner.host().name()))?;
+    fabric.set_port(owner.host(), 0, "down")?;
+    owner.shell("kill -KILL $(cat /var/lib/weft/lock)")?;
+    terminal.check(&laptop, &format!("curl -m 1 {VIP}"), "hello from web")?;
+
+    terminal.note(&format!("{} comes back", owner.host().name()))?;
+    fabric.set_port(owner.host(), 0, "up")?;
+    // These hosts have no systemd that would start the router.
+    owner.shell("weft init")?;
+    wait_healthy(hosts)
 }
 
-fn attach(
-    fabric: &Fabric,
-    hosts: &[Host],
-    containers: &mut Vec<Container>,
-    narrator: &mut Narrator,
-) -> Result<()> {
-    narrator.step("Attach a container on each host; the routers allocate the addresses")?;
-    for (number, host) in (1..).zip(hosts) {
-        containers.push(attach_one(fabric, host, &format!("c{number}"), narrator)?);
-    }
-    let distinct: std::collections::BTreeSet<_> = containers.iter().map(Container::address).collect();
-    ensure!(distinct.len() == containers.len(), "an address was allocated twice");
-    narrator.outcome("three unique addresses, without a central allocator")
-}
+fn partition(fabric: &Fabric, hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    terminal.note("host3 is cut off")?;
+    fabric.partition(&[hosts[0].host(), hosts[1].host()], &[hosts[2].host()])?;
+    hosts[2].host().wait_reaches(&[], CONVERGENCE)?;
+    start_containers("cache", &hosts[..1], terminal)?;
+    start_containers("job", &hosts[2..], terminal)?;
 
-fn attach_one(fabric: &Fabric, host: &Host, name: &str, narrator: &Narrator) -> Result<Container> {
-    let mut container = fabric.container(name)?;
-    narrator.command(host.name(), &format!("weft attach {name}"))?;
-    let address = host.attach(&mut container)?;
-    narrator.answer(&format!("{address}/12"))?;
-    Ok(container)
-}
-
-fn reach(containers: &[Container], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Ping between all containers")?;
-    for from in containers {
-        for to in containers.iter().filter(|to| to.name() != from.name()) {
-            wait_reaches(from.netns(), to.address(), PING_TIMEOUT)?;
-        }
-    }
-    let (from, to) = (&containers[0], &containers[2]);
-    narrator.command("c1", &format!("ping -c 3 -s 10000 {}", to.address()))?;
-    let pings = ping(from.netns(), to.address(), 3, 10_000)?;
-    ensure!(pings.received == 3, "{pings:?}");
-    narrator.answer("3 packets transmitted, 3 received")?;
-    narrator.outcome("all six paths between the three containers work, and pings of 10,000 bytes pass")
-}
-
-fn copy_a_file(fabric: &Fabric, containers: &[Container], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Copy a file from c1 to c2")?;
-    let here = fabric.home().join("original");
-    let there = fabric.home().join("copy");
-    std::fs::write(&here, pattern(32 << 20))?;
-    let begin = deadline::now();
-    let arrived = carry(&containers[0], &containers[1], &std::fs::read(&here)?)?;
-    let took = begin.elapsed();
-    std::fs::write(&there, arrived)?;
-    let mut hashes = Vec::new();
-    for (name, path) in [("c1", &here), ("c2", &there)] {
-        narrator.command(name, "sha256sum file")?;
-        let printed = Command::new("sha256sum").arg(path).output()?;
-        let hash =
-            String::from_utf8(printed.stdout)?.split_whitespace().next().context("no hash")?.to_owned();
-        narrator.answer(&hash)?;
-        hashes.push(hash);
-    }
-    ensure!(hashes[0] == hashes[1], "the copy differs");
-    narrator
-        .outcome(&format!("32 MiB in {:.1} s, encrypted on the wire, checksums match", took.as_secs_f64()))
-}
-
-fn show_status(hosts: &[Host], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Show each router's status")?;
-    for host in hosts {
-        narrator.command(host.name(), "weft status")?;
-        narrator.answer(&host.expect(&["status"])?)?;
-        let status = host.status()?;
-        ensure!(status["encryption"] == true && status["ready"] == true, "{status:#}");
-    }
-    ensure_healthy(hosts, &[])?;
-    narrator.outcome("ready, encrypted, all peers reachable")
-}
-
-fn join_a_fourth(
-    fabric: &Fabric,
-    hosts: &mut Vec<Host>,
-    containers: &mut Vec<Container>,
-    narrator: &mut Narrator,
-) -> Result<()> {
-    narrator.step("Add a fourth host to the running cluster")?;
-    let mut fourth = fabric.host("host4")?;
-    fourth.set_secret(&hosts[0].secret());
-    narrator.command("host4", "weft launch --secret-file /etc/weft/secret")?;
-    fourth.launch(&[])?;
-    fourth.wait_ready()?;
-    narrator.command("host4", &format!("weft peer add {}", hosts[0].address()))?;
-    fourth.peer_add(&hosts[0])?;
-    hosts.push(fourth);
-    host::settle(hosts)?;
-    let fourth = hosts.last().context("it was pushed")?;
-    let container = attach_one(fabric, fourth, "c4", narrator)?;
-    for other in containers.iter() {
-        wait_reaches(container.netns(), other.address(), PING_TIMEOUT)?;
-    }
-    containers.push(container);
-    ensure_healthy(hosts, &[])?;
-    narrator.outcome("given one peer, host4 discovered the other two, and c4 reaches all containers")
-}
-
-fn kill_and_restart(hosts: &mut [Host], containers: &mut [Container], narrator: &mut Narrator) -> Result<()> {
-    narrator.step("Kill and restart one router")?;
-    let _echo = Echo::start(containers[1].netns())?;
-    let before = containers[1].address();
-    let flow = Flow::start(containers[0].netns(), before, Duration::from_millis(10))?;
-    deadline::pause(Duration::from_millis(300));
-    narrator.command("host2", "kill -9 $(pidof weft)")?;
-    hosts[1].kill()?;
-    deadline::pause(Duration::from_millis(400));
-    narrator.command("host2", "weft launch --secret-file /etc/weft/secret")?;
-    let peers: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
-    let launched = deadline::now();
-    hosts[1].launch(&[&peers[0], &peers[2]])?;
-    host::settle(hosts)?;
-    deadline::pause(Duration::from_millis(1500));
-    let report = flow.finish()?;
-    let back = report.first_answer_after(launched).context("traffic never came back")? - launched;
-    narrator.command("host2", "weft attach c2    # again: idempotent")?;
-    ensure!(hosts[1].attach(&mut containers[1])? == before, "c2 was given another address");
-    narrator.answer(&format!("{before}/12"))?;
-    ensure_healthy(hosts, OUTAGE)?;
-    narrator.outcome(&format!("c2 kept {before}; traffic was back {} ms after the launch", back.as_millis()))
-}
-
-fn partition_and_heal(
-    fabric: &Fabric,
-    hosts: &[Host],
-    containers: &[Container],
-    narrator: &mut Narrator,
-) -> Result<()> {
-    narrator.step("Partition the network; both sides keep allocating addresses")?;
-    let [one, two, three, four] = hosts else { anyhow::bail!("four hosts were launched") };
-    fabric.partition(&[one, two], &[three, four])?;
-    one.wait_reaches(&["host2"], PING_TIMEOUT)?;
-    four.wait_reaches(&["host3"], PING_TIMEOUT)?;
-    narrator.line("   host1 host2  ╳  host3 host4")?;
-    let mut given: BTreeMap<Ipv4Addr, String> = BTreeMap::new();
-    for container in containers {
-        given.insert(container.address(), container.name().to_owned());
-    }
-    for host in [one, four] {
-        for number in 1..=3 {
-            let id = format!("{}-{number}", host.name());
-            let address = host.allocated(&id)?;
-            narrator.command(host.name(), &format!("weft ipam allocate --id {id}"))?;
-            narrator.answer(&address.to_string())?;
-            let other = given.insert(address, id);
-            ensure!(other.is_none(), "{address} was already allocated to {other:?}");
-        }
-    }
+    terminal.note("the link returns")?;
     fabric.heal()?;
-    one.wait_reaches(&["host2", "host3", "host4"], Duration::from_secs(15))?;
-    four.wait_reaches(&["host1", "host2", "host3"], Duration::from_secs(15))?;
-    for host in hosts {
-        ensure!(
-            host.status()?["ipam"]["state"] == "ready",
-            "{} is not ready after the partition healed",
-            host.name()
-        );
-    }
-    let (from, to) = (&containers[0], &containers[3]);
-    wait_reaches(from.netns(), to.address(), PING_TIMEOUT)?;
-    ensure_healthy(hosts, OUTAGE)?;
-    narrator.outcome(&format!("healed: {} addresses, no duplicates, c1 reaches c4 again", given.len()))
+    terminal.check(&hosts[2], "ip netns exec job curl -m 2 cache", "hello from cache")?;
+    wait_healthy(hosts)
+}
+
+fn lock_out(hosts: &[Machine], terminal: &Terminal) -> Result<()> {
+    // The name of app will no longer resolve on host3.
+    let app = first_address(&hosts[0].shell("weft attach app")?)?;
+    let ping = format!("ip netns exec job ping -c 1 -W 1 {app}");
+    terminal.check(&hosts[2], &ping, "1 received")?;
+    terminal.show(&hosts[0], "weft peer remove --force host3")?;
+    hosts[2].host().wait_reaches(&[], CONVERGENCE)?;
+    terminal.check(&hosts[2], &ping, "100% packet loss").map(drop)
 }

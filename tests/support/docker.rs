@@ -8,6 +8,10 @@
 //!
 //! All its files are in the test's directory. Dropping the [`Docker`] removes its shims, mounts and cgroups.
 
+mod installed;
+
+pub use installed::InstalledDocker;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

@@ -36,10 +36,9 @@ fn reaches_a_service(service: IpAddr, iptables: &str) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         for (number, host) in (1..).zip(&mut hosts) {
-            host.set_secret("a secret of this test");
             host.netns().ip(&format!("addr add fd99::{number}/64 dev eth0 nodad"))?;
         }
-        host::mesh(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
+        host::cluster(&mut hosts, &["--ipv6-prefix", "fd00:32::/96"])?;
         let containers = [fabric.container("c1")?, fabric.container("c2")?];
         let mut pods = Vec::new();
         for (host, container) in hosts.iter().zip(&containers) {

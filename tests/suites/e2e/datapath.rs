@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::host::{DATAPATH_LIMIT, attach_each, connection, mesh, settle, wait_all_on};
+use weft_tests::host::{DATAPATH_LIMIT, attach_each, cluster, connection, mesh, settle, wait_all_on};
 use weft_tests::kernel::drop_arriving;
 use weft_tests::traffic::{TcpFlow, check_all_pairs, wait_reaches};
 use weft_tests::{Container, Fabric, Host, Netns, deadline, scenario};
@@ -50,8 +50,7 @@ fn two_hosts_without_a_secret_are_served_by_the_kernel() -> Result<()> {
 fn three_hosts_with_a_secret_that_all_trust_the_underlay_are_served_by_the_kernel() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
-        hosts.iter_mut().for_each(|host| host.set_secret(SECRET));
-        mesh(&mut hosts, &["--trusted-subnets", UNDERLAY])?;
+        cluster(&mut hosts, &["--trusted-subnets", UNDERLAY])?;
         all_on_fastpath(&hosts, "trusted at both ends")?;
         check_all_pairs(&attach_each(fabric, &hosts)?)
     })

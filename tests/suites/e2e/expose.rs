@@ -143,8 +143,7 @@ fn a_container_answers_what_another_host_forwards_and_nothing_leaves_unencrypted
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         let client = fabric.host("client")?;
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
-        host::mesh(&mut hosts, &[])?;
+        host::cluster(&mut hosts, &[])?;
         hosts.iter().try_for_each(|host| host.expect(&["expose"]).map(drop))?;
         let mut web = fabric.container("web")?;
         let target = hosts[1].attach(&mut web)?;

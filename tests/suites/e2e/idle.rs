@@ -12,10 +12,7 @@ fn an_idle_router_in_a_mesh_of_three_uses_under_half_a_percent_of_a_core_and_24_
     let (largest_share, largest_resident) = if debug { (0.03, 48_000_000) } else { (0.005, 24_000_000) };
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
-        for host in &mut hosts {
-            host.set_secret("a secret of some length");
-        }
-        host::mesh(&mut hosts, &[])?;
+        host::cluster(&mut hosts, &[])?;
         let mut c1 = fabric.container("c1")?;
         hosts[0].attach(&mut c1)?;
         // Joining uses CPU. Ten seconds later, all routers are idle.

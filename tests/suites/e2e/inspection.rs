@@ -121,10 +121,7 @@ fn events_report_peers_datapaths_and_containers_as_they_come_and_go() -> Result<
 fn a_capture_holds_the_frames_of_a_container_unencrypted() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        for host in &mut hosts {
-            host.set_secret("a secret of some length");
-        }
-        host::mesh(&mut hosts, &[])?;
+        host::cluster(&mut hosts, &[])?;
         host::wait_all_on(&hosts, "sleeve")?;
         let containers = host::attach_each(fabric, &hosts)?;
         let (c1, c2) = (&containers[0], &containers[1]);

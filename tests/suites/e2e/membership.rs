@@ -8,7 +8,6 @@ mod removal;
 mod rotation;
 mod tokens;
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
@@ -24,26 +23,15 @@ use crate::setup::{stop_router, weft};
 const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
-/// A machine whose router also answers the methods of its [`Host`].
+/// A machine, and what an operator does on it.
 pub(crate) struct Server<'a> {
     fabric: &'a Fabric,
     pub(crate) machine: Machine,
-    /// The first process of the machine.
-    pid: String,
 }
 
 impl<'a> Server<'a> {
     fn new(fabric: &'a Fabric, host: Host) -> Result<Self> {
-        let machine = Machine::start(fabric, host)?;
-        let pids = fabric.netns().ip(&format!("netns pids {}", machine.host().netns().name()))?;
-        let is_first =
-            |pid: &&str| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"sleep\n");
-        let pid = pids.lines().find(is_first).context("the machine has ended")?.to_owned();
-        std::os::unix::fs::symlink(
-            format!("/proc/{pid}/root{}", weft_api::DEFAULT_SOCKET),
-            machine.host().socket(),
-        )?;
-        Ok(Self { fabric, machine, pid })
+        Ok(Self { fabric, machine: Machine::start(fabric, host)? })
     }
 
     pub(crate) fn host(&self) -> &Host {
@@ -51,7 +39,7 @@ impl<'a> Server<'a> {
     }
 
     pub(crate) fn shell(&self, command: &str) -> Result<String> {
-        self.machine.run(command, "")?.success(command)
+        self.machine.shell(command)
     }
 
     /// Runs a command of `weft` that must succeed, and returns its standard output.
@@ -75,7 +63,8 @@ impl<'a> Server<'a> {
     pub(crate) fn attach(&self, name: &str) -> Result<Container> {
         let mut container = self.fabric.container(name)?;
         let mut share = Command::new("nsenter");
-        share.args(["--target", &self.pid, "--mount", "--pid", "sh", "-c", "ip netns attach $0 $$", name]);
+        share.args(["--target", &self.machine.pid().to_string(), "--mount", "--pid"]);
+        share.args(["sh", "-c", "ip netns attach $0 $$", name]);
         container.netns().execute(&mut share, "", SOON)?.success("naming the namespace")?;
         container.set_address(first_address(&self.weft(&format!("attach --name {name} {name}"))?)?);
         Ok(container)
@@ -126,14 +115,6 @@ impl<'a> Server<'a> {
 
     pub(crate) fn wait_healthy(&self) -> Result<()> {
         self.host().wait_status("no problem", SOON, |status| status["problems"][0].is_null()).map(drop)
-    }
-}
-
-impl Drop for Server<'_> {
-    /// Saves the router's log, which a failed scenario prints.
-    fn drop(&mut self) {
-        let saved = self.fabric.home().join(format!("{}.log", self.host().name()));
-        let _ = fs::copy(format!("/proc/{}/root/var/log/weft.log", self.pid), saved);
     }
 }
 

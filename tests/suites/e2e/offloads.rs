@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_tests::counters::Counters;
-use weft_tests::host::{attach_each, mesh, wait_all_on};
+use weft_tests::host::{attach_each, cluster, wait_all_on};
 use weft_tests::traffic::{pattern, wait_reaches};
 use weft_tests::{Container, Host, Netns, scenario};
 
@@ -25,10 +25,9 @@ fn on_sleeve(body: impl Fn(&mut [Host], &Container, &Container) -> Result<()>) -
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         for host in &mut hosts {
-            host.set_secret("a secret of some length");
             host.set_capture("vnet");
         }
-        mesh(&mut hosts, &[])?;
+        cluster(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
         wait_all_on(&hosts, "sleeve")?;
         wait_reaches(containers[0].netns(), containers[1].address(), LIMIT)?;

@@ -10,10 +10,7 @@ use weft_tests::{deadline, ensure_in_time, host, kernel, scenario};
 fn traffic_is_back_within_two_seconds_of_a_restart_after_a_kill() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        for host in &mut hosts {
-            host.set_secret("a secret of some length");
-        }
-        host::mesh(&mut hosts, &[])?;
+        host::cluster(&mut hosts, &[])?;
         let mut c1 = fabric.container("c1")?;
         let mut c2 = fabric.container("c2")?;
         hosts[0].attach(&mut c1)?;
@@ -50,8 +47,7 @@ fn before_any_router_has_answered_the_kernel_keeps_forwarding_frames_that_need_n
     const TRUST: [&str; 2] = ["--trusted-subnets", "10.99.0.0/24"];
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
-        hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
-        host::mesh(&mut hosts, &TRUST)?;
+        host::cluster(&mut hosts, &TRUST)?;
         host::wait_all_on(&hosts, "fastpath")?;
         let containers = host::attach_each(fabric, &hosts)?;
         wait_reaches(containers[0].netns(), containers[1].address(), Duration::from_secs(5))?;

@@ -87,7 +87,7 @@ fn duration(usually: u64, in_full: u64) -> Duration {
 
 /// Traffic fails over from a killed gateway within two seconds.
 fn killed_gateway(fabric: &Fabric) -> Result<()> {
-    let (mut hosts, _wan) = two_sites(fabric, SECRET, sites(3))?;
+    let (mut hosts, _wan) = two_sites(fabric, sites(3))?;
     let containers = attach_each(fabric, &hosts)?;
     let (from, to) = (&containers[2], &containers[5]);
     soon(from, to)?;
@@ -110,7 +110,7 @@ fn killed_gateway(fabric: &Fabric) -> Result<()> {
 #[test]
 fn the_public_address_of_a_site_changes_and_no_stream_breaks() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
+        let (hosts, wan) = two_sites(fabric, sites(2))?;
         let containers = attach_each(fabric, &hosts)?;
         let (from, to) = (&containers[1], &containers[3]);
         soon(from, to)?;
@@ -166,7 +166,7 @@ fn a_gateway_that_is_dialled_at_its_second_address_sends_frames_from_there() -> 
 #[test]
 fn a_path_with_a_small_mtu_between_the_sites_carries_large_packets() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
+        let (hosts, wan) = two_sites(fabric, sites(2))?;
         let containers = attach_each(fabric, &hosts)?;
         let (from, to) = (&containers[1], &containers[3]);
         soon(from, to)?;

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use weft_tests::host::{attach_each, mesh};
+use weft_tests::host::{attach_each, cluster};
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Fabric, scenario};
 
@@ -14,8 +14,7 @@ const LIMIT: Duration = Duration::from_secs(15);
 /// The first `count` of three hosts are copied, restarted, and then started from their copies.
 fn restore(fabric: &Fabric, count: usize, restarts: usize) -> Result<()> {
     let mut hosts = fabric.hosts(3)?;
-    hosts.iter_mut().for_each(|host| host.set_secret("a secret of some length"));
-    mesh(&mut hosts, &[])?;
+    cluster(&mut hosts, &[])?;
     let containers = attach_each(fabric, &hosts)?;
     let witness = hosts[2].address().to_string();
     for round in 0..=restarts {

@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::host::{attach_each, connection, mesh, settle, wait_all_on};
+use weft_tests::host::{attach_each, cluster, connection, mesh, settle, wait_all_on};
 use weft_tests::sniff::Sniffer;
 use weft_tests::traffic::{self, Copies, Echo, carry, pattern, tcp_round_trip, udp_round_trip, wait_reaches};
 use weft_tests::{Container, Fabric, deadline, ensure_in_time, scenario};
@@ -65,10 +65,9 @@ fn reaches_everywhere(captures: [&str; 3]) -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(3)?;
         for (host, capture) in hosts.iter_mut().zip(captures) {
-            host.set_secret("a secret of some length");
             host.set_capture(capture);
         }
-        mesh(&mut hosts, &[])?;
+        cluster(&mut hosts, &[])?;
         let containers = attach_each(fabric, &hosts)?;
         traffic::check_all_pairs(&containers)?;
         let file = pattern(8 << 20);

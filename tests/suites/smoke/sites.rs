@@ -21,7 +21,7 @@ const SITES: Sites<'_> = Sites { hosts: 3, gateways: 2, udp: &[OPEN_PORT], dista
 fn with_one_port_open_all_containers_reach_each_other_and_nothing_is_readable() -> Result<()> {
     const MARKER: &[u8] = b"these words must not be seen between the sites";
     scenario(|fabric| {
-        let (hosts, _wan) = two_sites(fabric, "a secret of some length", SITES)?;
+        let (hosts, _wan) = two_sites(fabric, SITES)?;
         let containers = attach_each(fabric, &hosts)?;
         let _echoes = containers.iter().map(|one| Echo::start(one.netns())).collect::<Result<Vec<_>>>()?;
         let sniffer = Sniffer::start(fabric.netns(), MARKER)?;

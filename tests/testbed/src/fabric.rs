@@ -21,6 +21,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
 use crate::container::Container;
 use crate::host::Host;
@@ -61,8 +63,26 @@ impl Fabric {
     /// # Errors
     /// When namespaces, bridges or the directory cannot be made.
     pub fn new() -> Result<Self> {
+        Self::in_directory(&std::env::temp_dir())
+    }
+
+    /// Makes an underlay of which nothing outlives this process, however that ends.
+    ///
+    /// Its namespaces and files are in a `/run` that only the calling thread and its children see.
+    ///
+    /// # Errors
+    /// When this process may not create namespaces.
+    pub fn private() -> Result<Self> {
+        let none: Option<&str> = None;
+        unshare(CloneFlags::CLONE_NEWNS).context("namespaces need root: see tests/as-root.sh")?;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+        mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+        Self::in_directory(Path::new("/run"))
+    }
+
+    fn in_directory(parent: &Path) -> Result<Self> {
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let home = std::env::temp_dir().join(format!("{PREFIX}{}-{serial}", std::process::id()));
+        let home = parent.join(format!("{PREFIX}{}-{serial}", std::process::id()));
         let _ = std::fs::remove_dir_all(&home);
         std::fs::create_dir_all(&home).with_context(|| format!("cannot make {}", home.display()))?;
         let netns = Netns::create("fabric")?;

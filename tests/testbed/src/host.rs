@@ -3,10 +3,12 @@
 mod answer;
 mod datapath;
 mod mesh;
+mod setup;
 
 pub use answer::{address_in, connection, first_address, peer, reachable};
 pub use datapath::{DATAPATH_LIMIT, wait_all_on};
 pub use mesh::{attach_each, mesh, relays, settle, wait_ring};
+pub use setup::cluster;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -210,7 +212,8 @@ impl Host {
 
     fn named(&self, mut command: Command) -> Command {
         // Weft may be installed on this machine, with settings of its own.
-        command.env("WEFT_SOCKET", self.socket()).env("WEFT_CONFIG", "/dev/null").env("NO_COLOR", "1");
+        let config = if self.is_set_up() { self.config() } else { "/dev/null".into() };
+        command.env("WEFT_SOCKET", self.socket()).env("WEFT_CONFIG", config).env("NO_COLOR", "1");
         command
     }
 

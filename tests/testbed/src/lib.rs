@@ -12,9 +12,8 @@
 //!
 //! let fabric = weft_testbed::Fabric::new()?;
 //! let (mut one, mut two) = (fabric.host("one")?, fabric.host("two")?);
-//! one.launch(&[])?;
-//! two.launch(&[&one.address().to_string()])?;
-//! one.wait_ready()?;
+//! one.init(&[])?;
+//! two.join(&one, &[])?;
 //! one.wait_reaches(&["two"], Duration::from_secs(10))?;
 //! # anyhow::Ok(())
 //! ```
@@ -24,10 +23,13 @@ pub mod container;
 pub mod deadline;
 mod directory;
 pub mod fabric;
+pub mod frames;
 pub mod host;
+mod machine;
 pub mod netns;
 pub mod process;
 pub mod scenario;
+pub mod sniff;
 pub mod sys;
 pub mod timing;
 pub mod traffic;
@@ -38,6 +40,7 @@ pub use container::Container;
 pub use directory::Directory;
 pub use fabric::Fabric;
 pub use host::Host;
+pub use machine::Machine;
 pub use netns::Netns;
 pub use scenario::{scenario, scenario_alone, scenarios_alone};
 pub use wan::Wan;

@@ -74,10 +74,15 @@ impl Netns {
     /// # Errors
     /// When the process has ended.
     pub fn of_process(role: &str, pid: u32) -> Result<Self> {
+        Self::of_file(role, Path::new(&format!("/proc/{pid}/ns/net")))
+    }
+
+    /// Gives a name to the namespace that a file refers to.
+    pub(crate) fn of_file(role: &str, file: &Path) -> Result<Self> {
         let netns = Self::named(role)?;
         let none: Option<&str> = None;
-        mount(Some(format!("/proc/{pid}/ns/net").as_str()), &netns.path(), none, MsFlags::MS_BIND, none)
-            .with_context(|| format!("cannot mount the namespace of process {pid}"))?;
+        mount(Some(file), &netns.path(), none, MsFlags::MS_BIND, none)
+            .with_context(|| format!("cannot mount the namespace {}", file.display()))?;
         Ok(netns)
     }
 

@@ -44,7 +44,7 @@ pub fn scenarios_alone(bodies: &[fn(&Fabric) -> Result<()>]) -> Result<()> {
     })
 }
 
-/// Runs `body` on a fresh underlay without printing logs. For demos and benchmarks.
+/// Runs `body` on a fresh underlay without printing logs. For benchmarks.
 ///
 /// # Errors
 /// What `body` returns.
@@ -53,7 +53,7 @@ pub fn run(body: impl FnOnce(&Fabric) -> Result<()>) -> Result<()> {
     body(&Fabric::new()?)
 }
 
-/// Cleans up on SIGINT, SIGTERM or SIGHUP, when no destructor runs. For demos and benchmarks.
+/// Cleans up on SIGINT, SIGTERM or SIGHUP, when no destructor runs. For benchmarks.
 ///
 /// A thread waits for the signal, removes this process's namespaces and directories, calls `more`, and exits. Child
 /// processes die with their parent.

@@ -209,37 +209,33 @@ pub struct Sites<'a> {
 }
 
 /// Starts two sites with hosts `east1`, `east2`, … and `west1`, `west2`, …, gateways first. West is behind NAT and
-/// dials east. Returns once every host reaches every other.
+/// dials east. `east1` is the only admin. Returns once every host reaches every other.
 ///
 /// # Errors
 /// On timeout.
-pub fn two_sites(fabric: &Fabric, secret: &str, sites: Sites<'_>) -> Result<(Vec<Host>, Wan)> {
+pub fn two_sites(fabric: &Fabric, sites: Sites<'_>) -> Result<(Vec<Host>, Wan)> {
     let size = sites.hosts;
     let mut hosts = Vec::new();
     for (segment, site) in [(0, "east"), (1, "west")] {
         for number in 1..=size {
-            let mut host = fabric.host_on(&format!("{site}{number}"), &[segment])?;
-            host.set_secret(secret);
-            hosts.push(host);
+            hosts.push(fabric.host_on(&format!("{site}{number}"), &[segment])?);
         }
     }
     let wan = Wan::new(fabric, &hosts)?;
     wan.allow_only(sites.udp)?;
     wan.set_distance(sites.distance, 0);
-    let addresses: Vec<String> = hosts.iter().map(|host| host.address().to_string()).collect();
-    let (east, west) = addresses.split_at(size);
-    let far: Vec<String> =
-        east.iter().take(sites.gateways).map(|address| format!("quic://{address}")).collect();
-    for (index, host) in hosts.iter_mut().enumerate() {
-        let (site, near, place) =
-            if index < size { ("east", east, index) } else { ("west", west, index - size) };
-        let mut words = vec!["--site", site];
-        words.extend(near.iter().filter(|address| **address != addresses[index]).map(String::as_str));
-        if place < sites.gateways {
-            words.push("--gateway");
-            words.extend(far.iter().filter(|_| site == "west").map(String::as_str));
+    let first_in_west = hosts[size].address().to_string();
+    let (admin, members) = hosts.split_first_mut().context("a site needs a host")?;
+    admin.init(&["--site=east", "--gateway"])?;
+    for (index, member) in (1..).zip(members) {
+        let mut flags = vec![if index < size { "--site=east" } else { "--site=west" }];
+        if index % size < sites.gateways {
+            flags.push("--gateway");
         }
-        host.launch(&words)?;
+        if index > size {
+            flags.push(&first_in_west);
+        }
+        member.join(admin, &flags)?;
     }
     settle(&mut hosts)?;
     Ok((hosts, wan))

@@ -114,17 +114,14 @@ fn is_printed(line: &str, output: &str) -> bool {
     })
 }
 
-/// Runs a command. The machines have no SSH, so `scp HOST:FILE FILE` and `ssh HOST COMMAND | COMMAND` are emulated.
+/// Runs a command. `scp HOST:FILE FILE` is emulated.
 fn typed(machine: &Machine, command: &str, machines: &[Machine]) -> Result<String> {
     if let ["scp", from, to] = command.split(' ').collect::<Vec<_>>()[..] {
         let (host, path) = from.split_once(':').context("scp HOST:FILE FILE")?;
         let content = shell(named(machines, host)?, &format!("cat {path}"))?;
         return machine.run(&format!("umask 077; cat > {to}"), &content)?.success(command);
     }
-    let Some(pipeline) = command.strip_prefix("ssh ") else { return shell(machine, command) };
-    let (remote, local) = pipeline.split_once(" | ").context("ssh HOST COMMAND | COMMAND")?;
-    let (host, remote) = remote.split_once(' ').context("ssh HOST COMMAND")?;
-    shell_with_input(machine, local, &shell(named(machines, host)?, remote)?)
+    shell(machine, command)
 }
 
 /// Runs a command in root's home and returns its output. The output goes through a file, because a background process
@@ -134,9 +131,7 @@ pub(crate) fn shell(machine: &Machine, command: &str) -> Result<String> {
 }
 
 pub(crate) fn shell_with_input(machine: &Machine, command: &str, input: &str) -> Result<String> {
-    let script = format!(
-        "cd /root; export HOME=/root PATH=/usr/local/bin:$PATH\n( {command}\n) > /run/printed && cat /run/printed"
-    );
+    let script = format!("cd /root; export HOME=/root\n( {command}\n) > /run/printed && cat /run/printed");
     machine.run(&script, input)?.success(command)
 }
 

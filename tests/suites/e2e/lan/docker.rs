@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use weft_tests::docker::InstalledDocker;
 use weft_tests::{Machine, deadline, scenario};
 
 use super::SOON;
@@ -18,11 +19,13 @@ fn the_compose_project_of_the_readme_is_behind_one_vip_and_has_egress() -> Resul
     let mut steps = page::section("README.md", "### Linux hosts")?;
     steps.extend(page::section("README.md", "### Example: a Compose service behind a VIP")?);
     scenario(|fabric| {
-        let hosts = Machine::several(fabric, 3)?.into_iter().map(|host| host.with_docker(fabric));
-        let hosts = hosts.collect::<Result<Vec<_>>>()?;
+        // Declared first, so that the machines end before their cgroups are removed.
+        let mut dockers = Vec::new();
+        let hosts = Machine::several(fabric, 3)?;
         let laptop = Machine::numbered(fabric, fabric.host("laptop")?, 100)?;
         shell(&laptop, "echo max-time = 2 > .curlrc")?;
         for host in &hosts {
+            dockers.push(InstalledDocker::start(fabric, host)?);
             copy_archive(host, "weft weft-docker")?;
             host.run("cat > /root/compose.yaml", COMPOSE_FILE)?.success("copying compose.yaml")?;
         }

@@ -86,7 +86,7 @@ fn the_playbook_sets_up_a_cluster_is_idempotent_and_brings_a_rebuilt_admin_back(
         admin.shell(&format!("home={}; {PREPARE}", home.display()))?;
         let group = |server: &Server<'_>| {
             let host = server.host();
-            json!({"hosts": {host.name(): {"ansible_host": host.address(), "ansible_ssh_args": server.pid}}})
+            json!({"hosts": {host.name(): {"ansible_host": host.address(), "ansible_ssh_args": server.machine.pid().to_string()}}})
         };
         let variables = json!({
             "ansible_become": false,

@@ -11,8 +11,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 /// Sends a thousand datagrams a second between containers behind two gateways, over a 250 ms link with this impairment.
 fn loses_only_what_the_link_loses(trouble: Impairment) -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) =
-            two_sites(fabric, SECRET, Sites { gateways: 1, distance: 125 * MILLISECOND, ..sites(2) })?;
+        let (hosts, wan) = two_sites(fabric, Sites { gateways: 1, distance: 125 * MILLISECOND, ..sites(2) })?;
         let containers = attach_each(fabric, &hosts)?;
         soon(&containers[1], &containers[3])?;
         wan.disturb(Scope::Site(1), trouble);

@@ -43,7 +43,7 @@ fn a_spoke_that_is_cut_off_is_one_problem_everywhere_and_leaves_no_trace() -> Re
 #[test]
 fn a_link_that_is_cut_in_one_direction_is_one_problem_also_after_a_restart_of_its_gateway() -> Result<()> {
     scenario(|fabric| {
-        let (mut hosts, wan) = two_sites(fabric, SECRET, Sites { gateways: 1, ..sites(2) })?;
+        let (mut hosts, wan) = two_sites(fabric, Sites { gateways: 1, ..sites(2) })?;
         let _containers = attach_each(fabric, &hosts)?;
         wan.disturb(Scope::Towards(hosts[0].address()), Impairment::cut());
         hosts[2].terminate()?;

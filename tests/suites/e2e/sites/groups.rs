@@ -126,7 +126,7 @@ fn join_restart_and_leave(pair: &mut Pair) -> Result<()> {
 #[test]
 fn multicast_arrives_once_in_both_sites() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, sites(2))?;
+        let (hosts, wan) = two_sites(fabric, sites(2))?;
         wan.set_distance(Duration::from_millis(20), 0);
         let containers = attach_each(fabric, &hosts)?;
         for to in &containers[1..] {

@@ -7,7 +7,7 @@ use super::*;
 fn stream_survives(change: impl Fn(&[Host], &Wan, u8) -> Result<()>) -> Result<()> {
     scenario(|fabric| {
         let sites = Sites { gateways: 1, distance: Duration::from_millis(20), ..sites(2) };
-        let (hosts, wan) = two_sites(fabric, SECRET, sites)?;
+        let (hosts, wan) = two_sites(fabric, sites)?;
         let containers = attach_each(fabric, &hosts)?;
         let (from, to) = (&containers[1], &containers[3]);
         soon(from, to)?;

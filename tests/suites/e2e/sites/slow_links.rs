@@ -81,7 +81,7 @@ fn a_gateway_builds_no_queue_in_its_own_nic() -> Result<()> {
 #[test]
 fn a_gateway_that_fills_a_queue_in_the_network_suggests_its_rate() -> Result<()> {
     scenario(|fabric| {
-        let (hosts, wan) = two_sites(fabric, SECRET, Sites { gateways: 1, ..sites(1) })?;
+        let (hosts, wan) = two_sites(fabric, Sites { gateways: 1, ..sites(1) })?;
         let containers = attach_each(fabric, &hosts)?;
         soon(&containers[0], &containers[1])?;
         wan.limit_rate_with_queue(1, 2, Duration::from_millis(150))?;

@@ -5,7 +5,8 @@ use anyhow::{Context, Result};
 use super::{Host, READY_LIMIT, peer};
 use crate::{Container, Fabric};
 
-/// Starts a mesh: every host with all the others as peers, then waits until each is ready and reaches all the others.
+/// Launches every host with all the others as peers, as a DaemonSet does, and waits for the mesh.
+/// For hosts like those of the README, use [`super::cluster`].
 ///
 /// # Errors
 /// When the mesh does not come up in time.

@@ -60,7 +60,10 @@ pub fn send_frame(from: &Netns, interface: &str, frame: &[u8]) -> Result<()> {
 }
 
 /// A packet socket bound to an interface in the calling thread's namespace.
-pub(crate) fn open(interface: &str) -> Result<OwnedFd> {
+///
+/// # Errors
+/// When there is no such interface.
+pub fn open(interface: &str) -> Result<OwnedFd> {
     let all = SockProtocol::EthAll;
     let raw = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all)?;
     let address: LinkAddr = getifaddrs()?

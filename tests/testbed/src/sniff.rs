@@ -76,7 +76,10 @@ impl Sniffer {
 }
 
 /// Opens an unbound packet socket, which captures on all interfaces.
-pub(crate) fn open() -> Result<OwnedFd> {
+///
+/// # Errors
+/// When the kernel refuses the socket.
+pub fn open() -> Result<OwnedFd> {
     let all = SockProtocol::EthAll;
     let fd = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all);
     prepared(fd.context("no packet socket")?)
