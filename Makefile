@@ -5,15 +5,14 @@ CARGO ?= cargo
 TARGET := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 # Tests and demos create network namespaces. WEFT_SUDO=no keeps them from using sudo for that.
 export WEFT_SUDO ?= yes
-# Builds, demos and tests share their dependencies, because `--workspace` enables the same features in all of them.
-BUILD := $(CARGO) build --workspace
-# The demos send little traffic, and optimising these crates would take a quarter of their first build.
-UNOPTIMISED := fastpath gossip ipam nftables policy router sleeve testbed
-BUILD_DEMO := $(BUILD) $(UNOPTIMISED:%=--config profile.dev.package.weft-%.opt-level=0)
+# Demos and tests share one build, because `--workspace` enables the same features in all of them.
 # `faults` lets a test kill the CNI plugin at a step of its choice.
-TESTED := --workspace --features weft-cni/faults
-RUN_TESTS := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --no-fail-fast
-IN_PARALLEL := --no-print-directory --keep-going --jobs=2
+PLAIN := --workspace --features weft-cni/faults
+# From the second tier on, gigabytes pass through routers, and simulations run for minutes.
+TESTED := $(PLAIN) --config $(CURDIR)/.cargo/optimised.toml
+CARGO_TEST := MAKEFLAGS= RUST_LIB_BACKTRACE=0 $(CARGO) test --no-fail-fast
+RUN_TESTS := $(CARGO_TEST) $(TESTED)
+IN_PARALLEL := --no-print-directory --keep-going --jobs=2 --output-sync
 # Tests on real hosts mostly wait, so more of them run at once than there are CPUs.
 THREADS ?= 10
 
@@ -25,9 +24,9 @@ ALL_SUITES := $(shell sed -n 's/^  { name = "\([a-z0-9_]*\)", path = .*/\1/p' te
 SUITES := $(filter-out lints podman soak upgrade,$(ALL_SUITES))
 # The test binaries of `make test`, and those that `make test-all` adds: first the ones that mostly wait, then the CPU-bound ones.
 QUICK_ON_HOSTS := smoke $(call tests_in,$(PRODUCT))
-QUICK_OTHERS := policies
 SLOW_ON_HOSTS := chaos cni e2e fault networks
-SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(QUICK_OTHERS) $(SLOW_ON_HOSTS),$(SUITES))
+SLOW_OTHERS := $(filter-out $(QUICK_ON_HOSTS) $(SLOW_ON_HOSTS),$(SUITES))
+SLOW_UNITS := $(shell grep '^[a-z]' tests/slow.txt)
 ALL_TESTS := --lib --bins $(addprefix --test=,$(sort $(QUICK_ON_HOSTS) $(SUITES)))
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
@@ -39,35 +38,35 @@ help:
 help-all:
 	@sed -n 's/^\([a-z0-9-]*\):.* ###* /\1\t/p' Makefile | expand -t 20
 
-demo: setup-demo ## three hosts on this machine, from nothing to a healed partition
-	$(BUILD_DEMO) --bin weft --bin hosts
+demo: setup-demo demos ## the README's story, on three hosts on this machine
 	@tests/as-root.sh $(TARGET)/debug/hosts
 
-demo-sites: setup-demo-sites ## two data centres on this machine, joined by gateways through NAT
-	$(BUILD_DEMO) --bin weft --bin datacenters
+playground: setup-demo demos ## those hosts, left running, with a shell on each and a live map
+	@tests/as-root.sh --keep-network $(TARGET)/debug/playground
+
+demo-sites: setup-demo-sites demos ## two data centres on this machine, joined by gateways through NAT
 	@tests/as-root.sh $(TARGET)/debug/datacenters
 
+demos:
+	$(CARGO) build $(PLAIN) --bin weft --bin hosts --bin playground --bin datacenters
+
 build: setup ## development binaries in target/debug: quick to build, not for installing or measuring
-	$(BUILD) --bin weft --bin weft-net --bin weft-docker --bin weft-connectivity
+	$(CARGO) build --workspace --bin weft --bin weft-net --bin weft-docker --bin weft-connectivity
 
 build-release: setup ## optimised binaries in target/release
 	$(CARGO) build --release -p weft-cli -p weft-cni -p weft-docker -p weft-connectivity --bins
 
 # weft-bench, weft-cni and weft-docker have no library to test. Naming them gives dependencies the features that they have in the
 # whole workspace, so none is compiled again.
-UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker --lib,$(TESTED) --lib --bins)
+UNIT := $(if $(CRATE),-p $(CRATE) -p weft-bench -p weft-cni -p weft-docker --lib,$(PLAIN) --lib --bins)
 unit: setup ## unit and property tests; CRATE=weft-ipam for one library, ONLY=ring for some of its tests
 	$(CARGO) test $(UNIT) --no-fail-fast -- --quiet $(ONLY)
 
-NOT_RUN := $(abspath $(TARGET))/not-run.txt
-test: setup-test ## tier 1, minutes: unit tests, a few simulator seeds, and each main feature on real hosts
-	$(CARGO) build $(TESTED) --bin weft --bin weft-net
-	$(CARGO) test $(TESTED) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS) $(QUICK_OTHERS) sim_world)
-	@: >$(NOT_RUN)
-	@WEFT_NOT_RUN=$(NOT_RUN) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
-	@if [ -s $(NOT_RUN) ]; then \
-	  echo "No test failed, but $$(wc -l <$(NOT_RUN)) were not run. $(NOT_RUN) names them."; cut -f3 $(NOT_RUN) | sort | uniq -c; \
-	else echo "All tests ran and passed."; fi
+test: setup-test ## tier 1, minutes: unit tests, and each main feature on real hosts
+	@echo "Compiling, which takes a few minutes the first time"
+	@$(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-net
+	@$(CARGO) test --quiet $(PLAIN) --no-run --lib --bins $(addprefix --test=,$(QUICK_ON_HOSTS))
+	@tests/total.sh $(TARGET) $(MAKE) $(IN_PARALLEL) quick-others quick-on-hosts
 
 test-all: setup-test-all test ## tier 2, before a merge: also every real-host test and the long simulations
 	@$(MAKE) --no-print-directory tested
@@ -89,12 +88,12 @@ check: setup-check ## format, lints, documentation, licences and bans
 	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --quiet --workspace --test '*' -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --quiet --workspace --document-private-items --no-deps
-	$(CARGO) test --quiet $(TESTED) --test=lints
+	$(CARGO) test --quiet $(PLAIN) --test=lints
 	$(call reference_in,$(TARGET)/reference)
 	@diff -ru docs/reference $(TARGET)/reference || { echo 'docs/reference is stale: run `make reference`'; exit 1; }
 
 # The tests need the same build, and reuse it.
-reference_in = $(CARGO) build --quiet $(TESTED) --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
+reference_in = $(CARGO) build --quiet $(PLAIN) --bin weft --bin weft-docker --bin weft-kube --bin weft-connectivity && rm -rf $(1) && \
   docs/reference.sh $(TARGET)/debug $(1)
 
 reference: setup ### regenerates docs/reference from the source
@@ -113,27 +112,25 @@ archive: setup-package ## static binaries for hosts of this architecture, as one
 packages: setup-package build-release ## the Debian package, in target/packages
 	@packages/build.sh
 
-# Each tier has two halves that run in parallel. The output of the second half is buffered and shown when it ends.
-logged = { $(1); } >$(TARGET)/$@.log 2>&1; status=$$?; echo; cat $(TARGET)/$@.log; exit $$status
-
+# Each tier has two halves that run in parallel.
 quick-others:
-	$(RUN_TESTS) --lib --bins $(addprefix --test=,$(QUICK_OTHERS)) -- --quiet --test-threads=4
-	WEFT_SEEDS=4 $(RUN_TESTS) --test=sim_world -- --quiet small_clusters sites regression_
+	$(CARGO_TEST) $(PLAIN) --lib --bins -- --test-threads=4 $(SLOW_UNITS:%=--skip=%)
 
 quick-on-hosts:
-	@$(call logged,$(RUN_TESTS) $(addprefix --test=,$(QUICK_ON_HOSTS)) -- --quiet --test-threads=$(THREADS) && \
-	  MAKEFLAGS= $(CARGO) test $(TESTED) --no-fail-fast --doc -- --quiet)
+	$(CARGO_TEST) $(PLAIN) $(addprefix --test=,$(QUICK_ON_HOSTS)) -- --test-threads=$(THREADS)
 
 slow-on-hosts:
 	$(RUN_TESTS) $(addprefix --test=,$(SLOW_ON_HOSTS)) -- --quiet --test-threads=$(THREADS)
 
 # One thread, so that the simulations do not starve the real hosts.
 slow-others:
-	@$(call logged,RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- --quiet --test-threads=1)
+	RAYON_NUM_THREADS=1 $(RUN_TESTS) $(addprefix --test=,$(SLOW_OTHERS)) -- --quiet --test-threads=1
+	$(CARGO_TEST) $(PLAIN) --lib -- --quiet --test-threads=1 $(SLOW_UNITS)
+	$(CARGO_TEST) $(PLAIN) --doc -- --quiet
 
 tested: setup-test-all
 	$(CARGO) build $(TESTED) --bin weft --bin weft-net --bin weft-kube --bin weft-docker --bin weft-connectivity
-	$(CARGO) test $(TESTED) --no-run $(ALL_TESTS)
+	$(CARGO) test $(TESTED) --no-run $(addprefix --test=,$(SUITES))
 	@PROGRAMS=$(TARGET)/debug examples/daemonset/build.sh
 
 test-timed: tested ### every test, one at a time, with wall-clock limits enforced; needs an idle machine

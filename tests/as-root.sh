@@ -1,9 +1,16 @@
 #!/usr/bin/env bash
-# as-root.sh COMMAND...: runs a command that creates network namespaces: directly as root, else through sudo, else in a
-# new user namespace. It never asks for a password; setup.sh does that before the build.
-#   WEFT_SUDO=no   does not try sudo
+# as-root.sh [--keep-network] COMMAND...: runs a command that creates network namespaces: directly
+# as root, else through sudo, else in a new user namespace. It never asks for a password; setup.sh
+# does that before the build.
+#   --keep-network   also in a user namespace, the command can listen on this machine's loopback
+#   WEFT_SUDO=no     does not try sudo
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin"
+keeps_network=
+if [ "$1" = --keep-network ]; then
+  keeps_network=yes
+  shift
+fi
 
 # Root in a container may lack the capabilities, so each way is tried out.
 if [ "$EUID" = 0 ] && unshare --net --mount true 2>/dev/null; then
@@ -16,6 +23,7 @@ if [ "${WEFT_SUDO:-}" != no ] && sudo -n unshare --net --mount true </dev/null &
 fi
 # A /run of our own: namespaces are named under /run/netns, which belongs to the real root.
 if unshare --map-root-user --net --mount mount -t tmpfs tmpfs /run 2>/dev/null; then
+  [ -z "$keeps_network" ] || exec unshare --map-root-user "$@"
   exec unshare --map-root-user --net --mount sh -ec '
     mount -t tmpfs -o mode=755 tmpfs /run
     if command -v ip >/dev/null; then ip link set lo up; fi

@@ -29,6 +29,7 @@ case $1 in
     installed ip nft ping
     try 'ip link set lo up; echo 1 >/proc/sys/net/ipv4/ip_forward' \
       "network namespaces cannot be configured; a container needs --privileged"
+    try 'unshare --pid --fork --mount-proc true' "/proc cannot be mounted; a container needs --privileged"
     try 'ip link add type bridge; ip link add type veth; ip link add type vxlan id 1 dstport 1; nft add table bridge t' \
       "the kernel needs the modules bridge, veth, vxlan and nf_tables"
     ;;

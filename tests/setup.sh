@@ -20,7 +20,7 @@ fail() { # MESSAGE
 }
 
 # This comes first, because the Bash of macOS is too old for the rest.
-[ "$(uname -s)" = Linux ] || fail "Weft needs Linux, and this is $(uname -s): use a virtual machine"
+[ "$(uname -s)" = Linux ] || fail "Weft needs Linux, and this is $(uname -s): use the Dockerfile, as the README shows"
 
 oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$here/../Cargo.toml")
 if ! command -v cargo >/dev/null || ! rust=$(rustc --version | cut -d' ' -f2); then
@@ -84,6 +84,7 @@ fi
 missing_for_build=${#missing[@]}
 [ -z "$has_hosts" ] || want ip=iproute2 nft=nftables ping=iputils-ping unshare=util-linux
 case $part in
+  demo | demo-sites) want curl=curl hostname=hostname ;;
   check) want shellcheck=shellcheck ;;
   fuzz) want g++=g++ ;;
   test) [ -z "$has_hosts" ] || want iptables-nft=iptables iptables-legacy=iptables ;;
@@ -91,11 +92,11 @@ case $part in
     # Pods: a real runtime, the reference plugins beside ours (portmap calls iptables), and an image from busybox.
     want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/portmap=containernetworking-plugins
     want conntrack=conntrack dpkg-shlibdeps=dpkg-dev prlimit=util-linux ethtool=ethtool dockerd=docker.io docker-compose=docker-compose
-    want ansible-playbook=ansible-core faketime=faketime
+    want ansible-playbook=ansible-core faketime=faketime curl=curl
     ;;
   package)
     command -v apt-get >/dev/null ||
-      fail "packages and static binaries are built with apt: use a Debian container, or \`make build-release\` for this distribution"
+      fail "packages and static binaries are built with apt: use the Dockerfile, as the README shows"
     want dpkg-shlibdeps=dpkg-dev
     ;;
   kernels) want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils ipvsadm=ipvsadm nc.openbsd=netcat-openbsd ;;
@@ -115,7 +116,7 @@ declare -A renamed=(
   [dnf/libpcap-dev]=libpcap-devel [pacman/libpcap-dev]=libpcap
   [dnf/iputils-ping]=iputils [pacman/iputils-ping]=iputils
   [dnf/g++]=gcc-c++ [pacman/g++]=gcc
-  [dnf/iproute2]=iproute
+  [dnf/iproute2]=iproute [pacman/hostname]=inetutils
   [dnf/iptables]="iptables-nft iptables-legacy"
   [dnf/shellcheck]=ShellCheck
 )
@@ -148,7 +149,7 @@ case $part in
   demo) require namespaces ;;
   demo-sites) require namespaces tun ;;
   test-all) require namespaces root ;;
-  test) reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests and simulations will run: $reason" >&2 ;;
+  test) reason=$("$here/has.sh" namespaces) || echo "setup: only unit tests will run: $reason" >&2 ;;
 esac
 
 # Takes programs out of a package that would start a server if it were installed.

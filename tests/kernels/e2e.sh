@@ -12,7 +12,8 @@ declare -A path_of filters_of
 while read -r program filter mark; do
   [ -z "${QUICK:-}" ] || [ "$mark" = quick ] || continue
   if [ -z "${path_of[$program]:-}" ]; then
-    path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults --test "$program" --no-run \
+    path_of[$program]=$("${CARGO:-cargo}" test --quiet --workspace --features weft-cni/faults \
+      --config .cargo/optimised.toml --test "$program" --no-run \
       --message-format json-render-diagnostics | sed -n "s|.*\"executable\":\"\([^\"]*/deps/$program-[0-9a-f]*\)\".*|\1|p")
   fi
   if [ -z "$("${path_of[$program]}" --list --format terse "$filter")" ]; then
