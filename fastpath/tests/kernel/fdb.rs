@@ -322,8 +322,18 @@ fn twenty_thousand_endpoints_and_one_more() {
         change_remotes(&fastpath, &all).await.unwrap();
         let written = clock.elapsed();
         let clock = now();
-        assert_eq!(fastpath.plan(&desired).await.unwrap(), Plan::default());
+        let mut plan = fastpath.plan(&desired).await.unwrap();
         let looked = clock.elapsed();
+        // All namespaces share one neighbour table, and a dump skips entries while another changes
+        // it. An entry is missing only if no dump has it.
+        for _ in 0..10 {
+            if plan.entries.writes.is_empty() {
+                break;
+            }
+            let again = fastpath.plan(&desired).await.unwrap();
+            plan.entries.writes.retain(|entry| again.entries.writes.contains(entry));
+        }
+        assert_eq!(plan, Plan::default());
         let clock = now();
         fastpath.entries.refresh(&desired.fdb()).await.unwrap();
         let refreshed = clock.elapsed();

@@ -205,6 +205,14 @@ fn a_udp_port_in_use_blocks_only_vxlan_until_it_is_free() {
         let left: Vec<String> = fastpath().plan(&desired).await.unwrap().lines();
         assert!(left.contains(&"weft-vx: up".to_owned()), "{left:?}");
         drop(taken);
+        // A child that another test is spawning holds a copy of the socket until its `exec`.
+        for _ in 0..crate::world::POLLS {
+            let sockets = std::fs::read_to_string("/proc/thread-self/net/udp").unwrap();
+            if !sockets.contains(&format!(":{PORT:04X} ")) {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
         let report = fastpath().converge(&desired).await.unwrap();
         assert_eq!((report.no_vxlan, report.unmet, report.entries_error), Default::default());
         assert_eq!(fastpath().plan(&desired).await.unwrap(), Plan::default());
