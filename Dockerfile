@@ -22,8 +22,7 @@ RUN make archive
 FROM scratch AS archive
 COPY --from=build-archive /weft/target/dist/ /
 
-# The image reuses the archive's binaries.
-FROM build-archive AS build-image
+FROM source AS build-image
 RUN make image
 
 FROM scratch AS image
