@@ -22,7 +22,11 @@ fi
 needs() { apt-cache depends --important "$1" | sed -n "s/^ *Depends: \($2[^ ]*\)$/\1/p"; }
 development=$(needs rustc-web libstd-rust)
 runtime=$(needs "$development" libstd-rust)
-apt-get download -qq rustc-web rust-web-src musl-dev "$development" "$runtime" "$(needs "$runtime" libllvm)"
+llvm=$(needs "$runtime" libllvm)
+# A minimal system lacks some libraries of LLVM.
+missing=$(apt-get install -s --no-install-recommends "$llvm" | awk '/^Inst/ { print $2 }')
+# shellcheck disable=SC2086 # several words
+apt-get download -qq rustc-web rust-web-src musl-dev "$development" "$runtime" "$llvm" $missing
 for package in *.deb; do dpkg-deb -x "$package" "$dir/root"; done
 rm -rf "$dir/packages" "$dir/apt"
 
