@@ -211,7 +211,7 @@ fn a_udp_port_in_use_blocks_only_vxlan_until_it_is_free() {
             if !sockets.contains(&format!(":{PORT:04X} ")) {
                 break;
             }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let report = fastpath().converge(&desired).await.unwrap();
         assert_eq!((report.no_vxlan, report.unmet, report.entries_error), Default::default());
