@@ -9,7 +9,12 @@ use super::*;
 fn wait_only(host: &Host, code: Code, site: &str) -> Result<()> {
     let is_it =
         |one: &weft_api::Problem| one.code == code && one.subject == site && one.remedy.commands.is_empty();
-    let holds = || Ok(matches!(&in_status(host)?[..], [one] if is_it(one)));
+    let holds = || {
+        let mut problems = in_status(host)?;
+        // Members also warn that their admin is beyond the cut.
+        problems.retain(|problem| problem.code != Code::NoAdmin);
+        Ok(matches!(&problems[..], [one] if is_it(one)))
+    };
     deadline::until_true(&format!("only {code}"), 60 * SECOND, holds).map(drop)
 }
 
