@@ -150,7 +150,8 @@ fn a_host_that_was_off_drops_a_removed_member_once_it_meets_an_informed_one() ->
 
         fabric.heal()?;
         fabric.cut(informed.host(), thief.host())?;
-        late.wait_peers(&["host2"])?;
+        late.host().wait_status("host4 is gone", SOON, |status| peer(status, "host4").is_none())?;
+        deadline::until_true("the data plane follows", SOON, || Ok(!arrives(stolen, behind)?))?;
         wait_arrives(behind, ours)?;
         ensure!(!arrives(stolen, behind)? && !arrives(stolen, ours)?, "the removed host is back");
         Ok(())
