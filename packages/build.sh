@@ -30,6 +30,7 @@ install -D -m 644 -t "$tree/usr/lib/NetworkManager/conf.d" "$here/05-weft.conf"
 install -D -m 644 "$here/weft.sysusers" "$tree/usr/lib/sysusers.d/weft.conf"
 install -D -m 644 "$here/weft.tmpfiles" "$tree/usr/lib/tmpfiles.d/weft.conf"
 install -D -m 644 "$here/weft-zone.xml" "$tree/usr/lib/firewalld/zones/weft.xml"
+install -D -m 644 "$here/weft-policy.xml" "$tree/usr/lib/firewalld/policies/to-weft.xml"
 # Nothing goes into /etc, which belongs to the administrator and to `weft init`.
 install -D -m 644 -t "$share/doc/weft/examples" "$here/weft.toml"
 mkdir -p "$share/man/man1" "$share/bash-completion/completions" "$share/zsh/vendor-completions" \

@@ -5,6 +5,7 @@
 //! It reports any other unmet prerequisite as a [`Problem`], with a command that fixes it.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
 use weft_problem::{Code, Command, Host, Problem, Remedy};
@@ -12,6 +13,7 @@ use weft_problem::{Code, Command, Host, Problem, Remedy};
 use crate::firewall::host_rules::HostRules;
 use crate::link::desired::Desired;
 use crate::names::BridgeName;
+use crate::subnets::NextHop;
 
 mod capacity;
 pub(crate) mod io;
@@ -29,7 +31,13 @@ pub struct Needs {
     ranges: BTreeSet<IpNet>,
     /// The host's own addresses on the bridge.
     addresses: BTreeSet<IpNet>,
-    /// See [`Desired::answers_without_route`].
+    /// The address of the DNS server on the bridge.
+    name_server: Option<Ipv4Addr>,
+    /// Whether other hosts announce subnets.
+    has_routes: bool,
+    /// The bridges of other programs on which our containers have ports.
+    other_bridges: BTreeSet<String>,
+    /// Whether the host has no route to the containers whose DNS queries it answers.
     answers_without_route: bool,
     /// See [`Desired::has_egress`].
     has_egress: bool,
@@ -50,7 +58,10 @@ impl Needs {
             bridge: links.bridge.clone(),
             ranges: links.ranges.clone(),
             addresses: links.addresses.clone(),
-            answers_without_route: links.answers_without_route(),
+            answers_without_route: links.answers_without_route() && links.ranges.is_empty(),
+            name_server: rules.local_ports.and_then(|ports| ports.name_server),
+            has_routes: rules.subnets.routes.values().any(|hop| *hop != NextHop::Here),
+            other_bridges: rules.subnets.other_bridges.clone(),
             has_egress: links.has_egress,
             forwarding6: rules.vips.forwarding6.clone(),
             is_next_hop: !rules.subnets.own.is_empty()
@@ -72,6 +83,9 @@ impl Needs {
             ranges,
             addresses: BTreeSet::new(),
             answers_without_route: false,
+            name_server: None,
+            has_routes: false,
+            other_bridges: BTreeSet::new(),
             has_egress: false,
             forwards: false,
             forwards6: false,

@@ -36,6 +36,7 @@
 //! |---|---|
 //! | `error`, `problem` | errors, and the problems that `weft status` reports with a remedy |
 //! | `checksum`, `uplink`, `names` | the IP checksum, uplink ports, and names |
+//! | `pipeline` | all hooks, priorities, marks, labels and routing rules, in order |
 //! | `io/` | netlink sockets, routes, `/proc/sys` and ioctls, for all features |
 //! | `drops/` | the counters of dropped packets, by reason and by container |
 //! | `multicast/` | IGMP and MLD, by which the router learns the groups of its containers |
@@ -64,6 +65,7 @@ pub mod multicast;
 pub mod names;
 pub mod nat;
 pub mod native;
+pub mod pipeline;
 pub mod policy;
 pub mod problem;
 mod subnets;
@@ -103,7 +105,7 @@ pub use subnets::routing::{HostRouting, Reach};
 pub use subnets::{NextHop, OwnSubnet, SubnetRoutes};
 pub use uplink::{Underlay, UplinkPort};
 pub use vip::io::{Listener, VipKeeper, VipSockets};
-pub use vxlan::filter::{Filter, Inbound};
+pub use vxlan::filter::{Filter, Hidden, Inbound, Outbound};
 pub use vxlan::io::probe::{ProbeDatapath, ProbeEvent, Prober};
 pub use vxlan::{PROBE_ADDRESS, Vxlan};
 pub use weft_mac::MacAddr;

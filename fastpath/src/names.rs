@@ -22,8 +22,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use weft_nftables::{Expression, Meta};
-
 use crate::error::Error;
 use crate::uplink::{Underlay, UplinkPort};
 
@@ -280,28 +278,6 @@ pub fn is_table_of(table: &str, bridge: &BridgeName) -> bool {
     parts.is_some_and(|(purpose, owner)| {
         owner == bridge.as_str() && purpose.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     })
-}
-
-/// The prefix (top eight bits) of the packet marks, routing table IDs and address metrics that Weft uses for VIPs.
-pub(crate) const OUR_MARKS: u32 = 0x7700_0000;
-/// The bits of a mark that identify the bridge.
-pub(crate) const BRIDGE_BITS: u32 = 0xffff_0000;
-
-/// Returns the 16-bit prefix of this bridge's packet marks. It includes a hash of the bridge name, so that two clusters
-/// can share a host.
-pub(crate) fn marks_of(bridge: &BridgeName) -> u32 {
-    OUR_MARKS | u32::from(stable_hash(bridge.as_str().as_bytes()).to_be_bytes()[1]) << 16
-}
-
-/// Returns the 16-bit prefix of the marks of this bridge's packets for routed subnets.
-pub(crate) fn route_marks_of(bridge: &BridgeName) -> u32 {
-    marks_of(bridge) ^ 0x0100_0000
-}
-
-/// Matches packets whose mark has this 16-bit prefix.
-pub(crate) fn has_mark(prefix: u32) -> Vec<Expression> {
-    let bits = Expression::Masked(BRIDGE_BITS.to_ne_bytes().into());
-    vec![Expression::Meta(Meta::Mark), bits, Expression::Is(prefix.to_ne_bytes().into())]
 }
 
 /// Computes a hash that is stable across builds.

@@ -65,12 +65,9 @@ use weft_nftables::{Base, Chain, Element, Expression, Family, Key, Rule, Set, Ta
 use crate::MacAddr;
 use crate::link::fdb::{Remote, RemoteId};
 use crate::names::{BridgeName, table_name};
+use crate::pipeline;
 use crate::uplink::Underlay;
 use crate::vxlan::probe_addresses;
-
-/// `NF_NETDEV_INGRESS` and `NF_NETDEV_EGRESS`.
-const INGRESS: u32 = 0;
-const EGRESS: u32 = 1;
 
 const NEXT: &str = "next";
 const NEIGHBOURS: &str = "neighbours";
@@ -159,13 +156,18 @@ impl NativeRouting {
     /// Builds the nftables table.
     pub(crate) fn table(&self, bridge: &BridgeName, redirects: Redirects) -> Table {
         let chain = |hook, device, rules| {
-            let base =
-                Base { kind: "filter".to_owned(), hook, device: Some(device), priority: 0, accepts: true };
+            let base = Base {
+                kind: "filter".to_owned(),
+                hook,
+                device: Some(device),
+                priority: pipeline::NATIVE_PRIORITY,
+                accepts: true,
+            };
             Chain { base: Some(base), rules }
         };
         let chains = [
-            ("leave", chain(EGRESS, bridge.vxlan(Underlay::V4), vec![self.leave(redirects)])),
-            ("arrive", chain(INGRESS, self.interface.clone(), self.arrive(redirects))),
+            ("leave", chain(pipeline::NATIVE_LEAVE, bridge.vxlan(Underlay::V4), vec![self.leave(redirects)])),
+            ("arrive", chain(pipeline::NATIVE_ARRIVE, self.interface.clone(), self.arrive(redirects))),
         ];
         Table {
             flags: 0,

@@ -60,7 +60,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, rule};
+use weft_nftables::builder::{IpVersion, accept, goto, is, is_state, rule};
 use weft_nftables::field::{TH_DPORT, TH_SPORT};
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId, state,
@@ -69,6 +69,7 @@ use weft_policy::{Direction, Policies};
 
 use crate::drops::with_counters;
 use crate::names::{BridgeName, table_name};
+use crate::pipeline;
 pub use marks::Marks;
 pub use permits::{Grant, Permits};
 use secondary::BridgePort;
@@ -93,8 +94,6 @@ pub const VIP_EXEMPTION: &str = "published port ";
 
 const PACKETS: &str = "network policies";
 const FRAMES: &str = "network policies for broadcasts";
-/// `NF_IP_PRI_FILTER`.
-const PRIORITY: i32 = 0;
 const FORWARD: &str = "forward";
 const EVALUATE: &str = "evaluate";
 const BRIDGES: &str = "bridges";
@@ -349,7 +348,7 @@ fn packets_table(
     let mut forward = vec![elsewhere];
     forward.extend(aliases::add_to(&mut table, members));
     forward.push(rule("no cached verdict", vec![Expression::Jump(EVALUATE.to_owned())]));
-    table.chains.insert(FORWARD.to_owned(), Hook::Forward.filter(PRIORITY, forward));
+    table.chains.insert(FORWARD.to_owned(), pipeline::POLICY_FORWARD.with(forward));
     table.sets.insert(BRIDGES.to_owned(), bridges(bridge, isolated));
     add_chain(&mut table, EVALUATE, evaluate());
     for sender in End::ALL {
@@ -370,7 +369,7 @@ fn packets_table(
     midstream::add_to(&mut table);
     let output =
         [host::add_to(&mut table, isolated), to_backends(isolated, &mut table), ipvs_rules()].concat();
-    table.chains.insert("output".to_owned(), Hook::Output.filter(PRIORITY, output));
+    table.chains.insert("output".to_owned(), pipeline::POLICY_OUTPUT.with(output));
     with_counters(table)
 }
 
@@ -475,12 +474,6 @@ fn evaluate_client() -> Vec<Expression> {
 fn interfaces(condition: &Expression) -> Vec<Expression> {
     let both = [Meta::InterfaceIn, Meta::InterfaceOut];
     both.map(|interface| [Expression::Meta(interface), condition.clone()]).concat()
-}
-
-/// Matches packets in one of these conntrack states.
-fn is_state(states: u32) -> Vec<Expression> {
-    let mask = Expression::Masked(states.to_ne_bytes().to_vec());
-    vec![Expression::Ct(CtKey::State), mask, Expression::IsNot(vec![0; 4])]
 }
 
 /// Adds a regular (non-base) chain.

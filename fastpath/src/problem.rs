@@ -42,6 +42,10 @@ pub enum Component {
     SubnetRoutes,
     /// The routes that keep packets for routed subnets in the overlay without nftables.
     SubnetGuard,
+    /// The same for the container ranges.
+    RangeGuard,
+    /// The routing rules of other programs that precede ours.
+    OtherRoutingRules,
     /// The removal of nftables tables that another version of Weft has left.
     UnknownTables,
     /// Our rules in the FORWARD chains of iptables.
@@ -79,7 +83,12 @@ impl Component {
             | Self::OtherFirewalls
             | Self::OtherChains => "firewall",
             Self::Settings => "settings",
-            Self::Routes | Self::SubnetRules | Self::SubnetRoutes | Self::SubnetGuard => "routes",
+            Self::Routes
+            | Self::SubnetRules
+            | Self::SubnetRoutes
+            | Self::SubnetGuard
+            | Self::RangeGuard
+            | Self::OtherRoutingRules => "routes",
             Self::Sockets => "sockets",
             Self::InnerMtu => "mtu",
         }
@@ -93,6 +102,7 @@ impl Component {
                 | Self::OtherChains
                 | Self::Settings
                 | Self::Routes
+                | Self::OtherRoutingRules
                 | Self::OtherAddresses
                 | Self::Sockets
                 | Self::InnerMtu

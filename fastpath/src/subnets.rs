@@ -1,13 +1,13 @@
-//! Subnet routes: what this host forwards to a routed subnet goes through a host that announces it.
+//! Subnet routes: all that this host sends or forwards to a routed subnet goes through an announcer.
 //!
 //! ```text
-//!  `SubnetRoutes` ──┬──► the target of each prefix ──┬──► `rules`       nftables marks packets for their announcer
-//!  `HostRouting` ───┘                                └──► `io::guard`   routes for packets that nothing has marked
+//!  `SubnetRoutes` ──┬──► the target of each prefix ──┬──► `io::guard`   routes, for every sender
+//!  `HostRouting` ───┘                                └──► `rules`       nftables marks
 //! ```
 //!
-//! Either half keeps packets off the default route without the other. The main routing table does not change, so no
-//! announcement can redirect the connections that the host itself opens. `forwarding` keeps the host from routing
-//! anything else.
+//! The routes keep packets off the default route. A mark only chooses another announcer, or opts
+//! out, so a lost table or conntrack entry causes no plaintext. `forwarding` keeps the host from
+//! routing anything else.
 
 pub(crate) mod forwarding;
 pub(crate) mod io;
@@ -21,8 +21,9 @@ use ipnet::IpNet;
 use weft_nftables::Flow;
 
 use crate::MacAddr;
-use crate::names::{BridgeName, route_marks_of, stable_hash};
-use crate::nat::Protocol;
+use crate::names::{BridgeName, stable_hash};
+use crate::nat::{HostPort, Protocol};
+use crate::pipeline::{ANNOUNCER_LABELS, route_marks_of};
 use routing::HostRouting;
 
 /// The numbers in the marks for this host's own subnets, and for those without an announcer. The numbers of announcers
@@ -43,6 +44,11 @@ pub struct SubnetRoutes {
     pub ranges: Vec<IpNet>,
     /// The addresses in this site that a subnet of another site covers. They are treated as on-link.
     pub neighbours: BTreeSet<IpAddr>,
+    /// The subnets that the network of this site serves by itself. They are treated as on-link.
+    pub served: BTreeSet<IpNet>,
+    /// The servers that the router needs in order to start, apart from its own ports on other hosts.
+    /// This host reaches them without the overlay.
+    pub bypass: Vec<HostPort>,
     /// The addresses of Weft hosts in this host's subnets. These accept no container's address from a NIC, so
     /// containers are always masqueraded towards them.
     pub peers: BTreeSet<IpAddr>,
@@ -72,6 +78,8 @@ pub enum NextHop {
 /// A subnet that this host announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnSubnet {
+    /// Whether an admin stands behind the announcement. If not, the machines reach no container.
+    pub is_approved: bool,
     /// Whether the cluster follows the announcement. If not, the machines reach no other routed subnet.
     pub is_admitted: bool,
     /// Whether the host has had a route for it, which shows that the default route leads elsewhere.
@@ -94,11 +102,21 @@ impl Target {
 
 impl SubnetRoutes {
     /// How many announcers can get the replies to their own connections. Each needs a conntrack label.
-    pub const SYMMETRIC: u16 = 96;
+    pub const SYMMETRIC: u16 = ANNOUNCER_LABELS;
 
     /// Whether a route of the host to this destination matters to the subnet routes.
     pub fn is_affected_by(&self, destination: IpNet) -> bool {
         self.prefixes().any(|subnet| subnet.contains(&destination) || destination.contains(&subnet))
+    }
+
+    /// Returns the subnets of this host whose machines may open connections to containers.
+    pub fn approved(&self) -> impl Iterator<Item = IpNet> {
+        self.own.iter().filter(|(_, own)| own.is_approved).map(|(subnet, _)| *subnet)
+    }
+
+    /// Returns the subnets of this host to which other hosts may send.
+    pub fn admitted(&self) -> impl Iterator<Item = IpNet> {
+        self.own.iter().filter(|(_, own)| own.is_admitted).map(|(subnet, _)| *subnet)
     }
 
     fn prefixes(&self) -> impl Iterator<Item = IpNet> {
@@ -122,7 +140,9 @@ impl SubnetRoutes {
         let near = IpNet::aggregate(&host.on_link().chain(neighbours).collect());
         let target = |prefix: &IpNet| {
             let hop = longest_match(&self.routes, *prefix)?;
-            let is_on_link = hop != NextHop::Here && near.iter().any(|network| network.contains(prefix));
+            // A narrower subnet of another site stays remote within one that this site serves.
+            let is_near = self.served.contains(prefix) || near.iter().any(|network| network.contains(prefix));
+            let is_on_link = hop != NextHop::Here && is_near;
             Some((*prefix, Target { hop, is_on_link }))
         };
         self.routes.keys().chain(&near).filter_map(target).collect()

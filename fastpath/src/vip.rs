@@ -77,8 +77,6 @@ pub struct Egress {
     /// For each container, maps the source address of its external traffic to its Weft address. The two addresses
     /// differ if the container's default route uses another program's bridge.
     pub clients: BTreeMap<IpAddr, IpAddr>,
-    /// Whether other hosts may send the egress traffic of their containers here.
-    pub takes_others: bool,
     /// The owner of the VIP.
     pub owner: VipOwner,
 }

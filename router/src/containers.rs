@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_api::{ApiError, ContainerLabels, Response};
-use weft_fastpath::nat::{Nat, NatTarget};
+use weft_fastpath::nat::{HostPort, Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
     ContainerLink, Desired, HostRules, LocalPorts, MacAddr, Masquerade, PortId, SecondaryInterfaces, Sleeve,
@@ -249,6 +249,7 @@ impl Containers {
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
         self.connecting.insert(call, (key.clone(), request.answer(&link, &settings)));
         self.host.outward |= request.outward;
+        self.host.is_hidden &= !request.attachment.is_of_cni();
         self.attachments.insert(key, Attachment { has_gateway, ..request.attachment });
         self.changes.any = true;
         Ok(link)
@@ -302,6 +303,7 @@ impl Containers {
         others: &SecondaryInterfaces,
         vips: DesiredVips,
         subnets: SubnetRoutes,
+        proxied: Vec<HostPort>,
     ) -> HostRules {
         let settings = &self.settings;
         let spoof_checks = self.iter().filter(|attachment| attachment.spoof_check).filter_map(|attachment| {
@@ -326,6 +328,8 @@ impl Containers {
             masquerade,
             masquerade6,
             nat: self.nat(),
+            is_hidden: self.is_hidden(&subnets),
+            proxied,
             subnets,
             vips,
             local_ports: Some(local_ports),
@@ -353,6 +357,17 @@ impl Containers {
     /// addresses.
     pub(crate) fn are_confined(&self) -> bool {
         !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
+    }
+
+    /// Whether the host refuses new connections from the bridge. An address that it has taken for
+    /// routes or VIPs opens nothing.
+    pub(crate) fn is_hidden(&self, subnets: &SubnetRoutes) -> bool {
+        if self.settings.range.is_none() {
+            return false;
+        }
+        // Otherwise the address is from `weft expose`, even if the state that says so is lost.
+        let is_unasked = self.host.exposed.is_empty() || !subnets.routes.is_empty();
+        self.host.is_hidden || is_unasked && !self.host.outward && !self.iter().any(Attachment::is_of_cni)
     }
 
     /// Sets whether the cluster requires a secret, which the masquerade rules depend on.

@@ -575,7 +575,6 @@ impl Parts {
             ports: config.ports,
             listen: config.listen,
             vni: config.fastpath.then_some(config.vni.get()),
-            routed_subnets: config.routed_subnets.clone(),
             local,
             inherited: found.without(remotes.entries()),
             remotes,

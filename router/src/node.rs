@@ -527,6 +527,9 @@ impl Node {
             self.reporter.inputs_changed(now);
             self.peers.addresses.peers_changed(&changes.peers, &self.peers.network.mesh, now);
         }
+        if changes.targets {
+            self.local.routes.inputs_changed();
+        }
         if changes.keys {
             self.local.containers.set_encrypted(!self.peers.network.mesh.psk().is_open());
         }

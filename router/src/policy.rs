@@ -39,7 +39,7 @@ use std::time::Instant;
 
 use ipnet::IpNet;
 use weft_api::{ApiError, ContainerLabels, DockerHeartbeat, PodName, PolicyUpdate};
-use weft_fastpath::nat::PublishedPort;
+use weft_fastpath::nat::{HostPort, PublishedPort};
 use weft_fastpath::{BridgeName, Enforcement, Marks, Member, Permits, SecondaryInterfaces};
 use weft_gossip::{CatchUp, ClusterEntries, Mesh, PeerName};
 use weft_ipam::arbiter::Timestamp;
@@ -375,6 +375,13 @@ impl PolicyEngine {
     /// Returns this host's addresses and published ports. They are current only while there are policies.
     pub(crate) fn host_ports(&self) -> &HostPorts {
         &self.host_ports
+    }
+
+    /// Returns the ports that Docker publishes on all addresses of this host.
+    pub(crate) fn docker_ports(&self) -> Vec<HostPort> {
+        let texts = self.docker_ports.iter().flat_map(BTreeMap::values).flatten();
+        let ports = texts.filter_map(|text| Some(text.parse::<PublishedPort>().ok()?.host));
+        ports.filter(|port| port.address.is_none_or(|address| address.is_unspecified())).collect()
     }
 
     /// Returns the local containers' non-Weft interfaces.

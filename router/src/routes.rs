@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use weft_api::Installation;
+use weft_fastpath::nat::{HostPort, Protocol};
 use weft_fastpath::{MacAddr, NextHop, OwnSubnet, Reach, SecondaryInterface, SubnetRoutes};
-use weft_gossip::{Mesh, PeerName, Record};
+use weft_gossip::{Mesh, PeerName, Record, TransportKind};
 
 use crate::config::Settings;
 use crate::peers::network::Network;
@@ -66,6 +67,7 @@ struct PeerInputs {
     is_down: bool,
     is_gateway: bool,
     is_admin: bool,
+    session: Option<IpAddr>,
     advertised: Vec<SocketAddr>,
     nics: BTreeSet<IpNet>,
     bridge: BTreeSet<IpAddr>,
@@ -79,6 +81,7 @@ impl PeerInputs {
             is_down: Distance::to(peer, network).is_down,
             is_gateway: record.gateway.is_some(),
             is_admin: network.mesh.is_admin(peer),
+            session: network.mesh.session_address(peer).map(|address| address.ip()),
             advertised: record.addresses(),
             nics: record.entries.get::<HostPorts>(&()).readable().unwrap_or_default().addresses,
             bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
@@ -194,7 +197,7 @@ impl Routes {
         }
     }
 
-    /// Notes that local containers or approvals have changed.
+    /// Notes that local containers, approvals or targets have changed.
     pub(crate) fn inputs_changed(&mut self) {
         self.needs_plan = true;
     }
@@ -203,9 +206,13 @@ impl Routes {
         &self.plan
     }
 
-    /// Whether other hosts may send the packets for a subnet here.
-    pub(crate) fn is_announcer(&self) -> bool {
-        self.plan.own.values().any(|own| own.is_admitted)
+    /// Keeps the routes off the Kubernetes API server, without which no new router would start.
+    pub(crate) fn set_api_servers(&mut self, addresses: BTreeSet<SocketAddr>) {
+        if self.saved.api_servers != addresses {
+            self.saved.api_servers = addresses;
+            self.is_unsaved = true;
+            self.needs_plan = true;
+        }
     }
 
     /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
@@ -227,6 +234,10 @@ impl Routes {
             .map(|peer| (peer, self.bridge_addresses(peer, &ranges, context)))
             .collect();
         self.choose(&hops, network);
+        let served = self.saved.known.keys().copied().filter(|subnet| self.is_served(subnet, &network.mesh));
+        let served = served.collect();
+        self.is_unsaved |= served != self.saved.served;
+        self.saved.served = served;
 
         let used = self.saved.known.values().map(|announcer| announcer.peer).collect();
         hops.retain(|peer, addresses| *peer != self.settings.me && !addresses.is_empty());
@@ -346,6 +357,44 @@ impl Routes {
         }
     }
 
+    /// Whether the network of this site leads to a known subnet without an announcer.
+    fn is_served(&self, subnet: &IpNet, mesh: &Mesh) -> bool {
+        let site = &mesh.own_record().site;
+        if self.saved.known[subnet].site != *site {
+            return false;
+        }
+        let near =
+            || self.announcers(subnet, mesh).filter(|record| record.site == *site).map(|record| record.name);
+        let sessions: Vec<_> = near().filter_map(|peer| mesh.session_address(peer)).collect();
+        let best = near().filter_map(|peer| self.reach(peer, subnet)).min();
+        // The answer matters most while the announcers are down, so the last one stands.
+        let was_served = sessions.is_empty() && self.saved.served.contains(subnet);
+        was_served
+            || best == Some(Reach::DefaultRoute)
+            || sessions.iter().any(|address| subnet.contains(&address.ip()))
+    }
+
+    /// Returns the TCP servers that the router needs in order to start, and that have no mesh port.
+    fn bypass(&self, mesh: &Mesh) -> Vec<HostPort> {
+        let tcp = |address: Option<SocketAddr>, port| HostPort {
+            protocol: Protocol::Tcp,
+            address: address.map(|address| address.ip()),
+            port,
+        };
+        let is_mesh_port = |port| {
+            self.settings
+                .kernel
+                .reserved
+                .mesh
+                .iter()
+                .any(|own| own.protocol == Protocol::Tcp && own.port == port)
+        };
+        let mut peers = mesh.targets();
+        peers.retain(|peer| peer.transport() == TransportKind::Tcp && !is_mesh_port(peer.port()));
+        let peers = peers.iter().map(|peer| tcp(peer.address(), peer.port()));
+        peers.chain(self.saved.api_servers.iter().map(|server| tcp(Some(*server), server.port()))).collect()
+    }
+
     fn next_hop(&self, peer: PeerName, subnet: &IpNet, hops: &BTreeMap<PeerName, Vec<IpAddr>>) -> NextHop {
         let mut addresses = hops.get(&peer).into_iter().flatten();
         if !self.is_admitted(peer, subnet) {
@@ -370,7 +419,11 @@ impl Routes {
         let me = self.settings.me;
         let known = &self.saved.known;
         let own = &self.settings.kernel.routed_subnets;
-        let state = |subnet| OwnSubnet {
+        let approvals: BTreeSet<_> =
+            mesh.cluster_entries().readable::<RouteApproval>().map(|(id, _)| id).collect();
+        let state = |subnet: &IpNet| OwnSubnet {
+            is_approved: (mesh.is_admin(me) || approvals.contains(&(me, id_of(*subnet))))
+                && !self.refused.contains(&(me, *subnet, Objection::Withdrawn)),
             is_admitted: self.is_admitted(me, subnet),
             had_route: self.saved.linked.contains(subnet),
         };
@@ -394,6 +447,8 @@ impl Routes {
             } else {
                 self.peer_addresses(mesh)
             },
+            served: self.saved.served.clone(),
+            bypass: self.bypass(mesh),
             is_confined: containers.are_confined(),
             masquerades: self.settings.kernel.route_masquerade,
             is_uniform: is_uniform(&self.settings),

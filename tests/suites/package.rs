@@ -85,6 +85,7 @@ fn the_package_has_everything_and_its_parts_fit_together() -> Result<()> {
         "usr/bin/weft-docker",
         "usr/bin/weft-net",
         "usr/lib/NetworkManager/conf.d/05-weft.conf",
+        "usr/lib/firewalld/policies/to-weft.xml",
         "usr/lib/firewalld/zones/weft.xml",
         "usr/lib/sysusers.d/weft.conf",
         "usr/lib/tmpfiles.d/weft.conf",

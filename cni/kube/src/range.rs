@@ -127,11 +127,15 @@ pub fn proxy_range(answer: &Value) -> Option<Ipv4Net> {
 /// Parses the destinations in `/proc/net/route`. Skips routes via our own bridge, default routes, and the two /1 routes
 /// with which VPNs override the default route.
 pub fn routes(table: &str, bridge: &str) -> Vec<Ipv4Net> {
+    /// The first byte of the metric of the `unreachable` route that a router keeps for its range.
+    const GUARD_METRIC: u32 = 0x76;
     let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
     let route = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let [device, destination, _, _, _, _, _, mask, ..] = words[..] else { return None };
-        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok().filter(|_| device != bridge)
+        let [device, destination, _, _, _, _, metric, mask, ..] = words[..] else { return None };
+        let is_ours =
+            device == bridge || metric.parse::<u32>().is_ok_and(|metric| metric >> 24 == GUARD_METRIC);
+        Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok().filter(|_| !is_ours)
     };
     table.lines().filter_map(route).filter(|route| route.prefix_len() > 1).collect()
 }
@@ -216,6 +220,7 @@ mod tests {
     fn routes_are_read_without_the_default_and_our_own() {
         let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t01071FAC\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
+                     *\t0000200A\t00000000\t0201\t0\t0\t1979711489\t0000F0FF\t0\t0\t0\n\
                      weft\t0000200A\t00000000\t0001\t0\t0\t0\t0000F0FF\t0\t0\t0\n\
                      eth0\t00071FAC\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
         assert_eq!(routes(table, "weft"), [net("172.31.7.0/24")]);

@@ -40,15 +40,39 @@ impl Hook {
         self.chain("nat", priority, rules)
     }
 
-    /// Returns a chain after which the kernel routes a changed packet again. Only the output hook can have one.
-    pub fn route(self, priority: i32, rules: Vec<Rule>) -> Chain {
-        self.chain("route", priority, rules)
-    }
-
-    fn chain(self, kind: &str, priority: i32, rules: Vec<Rule>) -> Chain {
+    /// Returns a chain of the type `filter`, `nat` or `route` on this hook, with policy `accept`.
+    pub fn chain(self, kind: &str, priority: i32, rules: Vec<Rule>) -> Chain {
         let base = Base { kind: kind.to_owned(), hook: self as u32, device: None, priority, accepts: true };
         Chain { base: Some(base), rules }
     }
+}
+
+/// Matches packets that have one of these conntrack [states](crate::state).
+pub fn is_state(states: u32) -> Vec<Expression> {
+    let mask = Expression::Masked(states.to_ne_bytes().to_vec());
+    vec![Expression::Ct(CtKey::State), mask, Expression::IsNot(vec![0; 4])]
+}
+
+/// Matches the packets that the client of a connection sends.
+pub fn is_original() -> Vec<Expression> {
+    vec![Expression::Ct(CtKey::Direction), is(&[0])]
+}
+
+/// Matches the packets that its server sends.
+pub fn is_reply() -> Vec<Expression> {
+    vec![Expression::Ct(CtKey::Direction), is(&[1])]
+}
+
+/// Matches packets whose source is in `network`, in a table of both IP versions.
+pub fn from(network: IpNet) -> Vec<Expression> {
+    let version = IpVersion::of(network.addr());
+    [version.only(), inside(version.source(), network)].concat()
+}
+
+/// Matches packets whose destination is in `network`, in a table of both IP versions.
+pub fn to(network: IpNet) -> Vec<Expression> {
+    let version = IpVersion::of(network.addr());
+    [version.only(), inside(version.destination(), network)].concat()
 }
 
 /// A version of the Internet Protocol.

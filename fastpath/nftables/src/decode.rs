@@ -189,6 +189,7 @@ fn meta(data: &[u8]) -> Option<Expression> {
         Meta::LinkType,
         Meta::Mark,
         Meta::Length,
+        Meta::PacketType,
     ];
     known.into_iter().find(|meta| found == (NFT_REG_1, meta_key(*meta))).map(Expression::Meta)
 }

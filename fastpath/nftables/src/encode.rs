@@ -521,6 +521,7 @@ pub(crate) fn meta_key(meta: Meta) -> u32 {
         Meta::LinkType => NFT_META_IIFTYPE,
         Meta::Mark => NFT_META_MARK,
         Meta::Length => NFT_META_LEN,
+        Meta::PacketType => NFT_META_PKTTYPE,
     }
 }
 

@@ -315,6 +315,8 @@ pub enum Meta {
     Mark,
     /// The length in bytes, from the network header on, in host byte order.
     Length,
+    /// Whether the frame is for this host, for a group or for another host (`pkttype`), in one byte.
+    PacketType,
 }
 
 /// A `ct` key: a field of the packet's conntrack entry. A packet without an entry has only a state.

@@ -26,7 +26,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, goto, is, rule, within};
+use weft_nftables::builder::{IpVersion, goto, is, rule, within};
 use weft_nftables::{
     Chain, CtKey, Element, Expression, Family, Key, Limit, Meta, Set, Table, TableChange, TableId,
 };
@@ -35,10 +35,9 @@ use weft_problem::{Code, Command, Problem, Remedy};
 
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
+use crate::pipeline;
 
 const WHAT: &str = "conntrack limits";
-/// The hook priority of the chain: just after conntrack (-200), and before DNAT.
-const PRIORITY: i32 = -190;
 /// `IPS_CONFIRMED`: the entry is in the conntrack table.
 const CONFIRMED: u32 = 1 << 3;
 /// How long conntrack keeps a closed TCP connection, in seconds.
@@ -128,7 +127,7 @@ impl ConntrackLimits {
             dispatches.push(dispatch(sender(within(&others))));
             sets.insert(others, Set::new(key, addresses.copied().map(Element::Address).collect()));
         }
-        let prerouting = Hook::Prerouting.filter(PRIORITY, dispatches);
+        let prerouting = pipeline::CONNTRACK_LIMITS.with(dispatches);
         let chains =
             [("prerouting".to_owned(), prerouting), ("per_source".to_owned(), Chain { base: None, rules })];
         with_counters(Table { flags: 0, chains: chains.into(), sets })

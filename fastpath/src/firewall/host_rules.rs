@@ -18,7 +18,7 @@ use weft_nftables::{Family, ForeignChain, Table, TableChange, TableId};
 
 use crate::MacAddr;
 use crate::names::{BridgeName, table_name};
-use crate::nat::Nat;
+use crate::nat::{HostPort, Nat};
 use crate::policy::secondary::{self, GatewayBridge};
 use crate::subnets::SubnetRoutes;
 use crate::vip::DesiredVips;
@@ -58,6 +58,10 @@ pub struct HostRules {
     pub vips: DesiredVips,
     /// The routes to the subnets that hosts announce.
     pub subnets: SubnetRoutes,
+    /// Whether the host refuses new connections from the bridge, because it is not exposed.
+    pub is_hidden: bool,
+    /// The ports at which `docker-proxy` listens. They stay open on a hidden host.
+    pub proxied: Vec<HostPort>,
     /// The rate limits for local ports. Also enables the rules that stop containers from using the MAC address of a
     /// VXLAN device. Set this to `None` if the kernel lacks the module `nft_limit`; otherwise the kernel rejects the
     /// whole table, including the anti-spoofing rules.

@@ -26,7 +26,7 @@
 //! the subnet's resets are dropped instead.
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, inside, is, is_protocol};
+use weft_nftables::builder::{IpVersion, accept, inside, is, is_protocol};
 use weft_nftables::field::TCP_FLAGS;
 use weft_nftables::protocol::TCP;
 use weft_nftables::{CtKey, Expression, Family, Meta, Rule, Table, TableChange, TableId, state};
@@ -34,8 +34,9 @@ use weft_problem::DropReason;
 
 use super::host_rules::HostRules;
 use crate::drops::{Blame, drop, with_counters};
-use crate::names::{BRIDGE_BITS, BridgeName, marks_of, table_name};
+use crate::names::{BridgeName, table_name};
 use crate::nat::rules::{is_not_ours, is_ours};
+use crate::pipeline::{self, BRIDGE_BITS, marks_of};
 use crate::vxlan::filter::Filter;
 
 const WHAT: &str = "invalid packet filter";
@@ -58,7 +59,7 @@ pub(crate) fn plan(
     let masquerades = host.masquerade.is_some() || host.masquerade6.is_some();
     let wanted = (masquerades || host.nat.publishes() || host.vips.has_ingress_or_egress()).then(|| {
         let routed: Vec<IpNet> = filter.iter().flat_map(|filter| &filter.inbound.routed).copied().collect();
-        let chain = Hook::Postrouting.filter(0, rules(host, &routed, bridge));
+        let chain = pipeline::INVALID.with(rules(host, &routed, bridge));
         with_counters(Table { chains: [("postrouting".to_owned(), chain)].into(), ..Table::default() })
     });
     Table::plan(wanted.as_ref().zip(Some("for translated connections")), found, WHAT)

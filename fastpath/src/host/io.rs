@@ -4,6 +4,7 @@ mod affecting;
 #[expect(clippy::wildcard_enum_match_arm, reason = "newer kernels send more")]
 mod inspector;
 mod neighbours;
+mod ranges;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use weft_problem::Problem;
 
 use super::capacity::{self, NeighbourTable};
-use super::settings::{Nics, needed};
+use super::settings::{MARK_IS_VALID, Nics, needed};
 use super::{Needs, routes as check};
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all};
@@ -35,6 +36,8 @@ pub struct Prerequisites {
     pub(crate) kernel: Kernel,
     /// The host's NICs, as of the last dump of addresses and routes.
     nics: Nics,
+    /// Whether the routes of the ranges of earlier runs are removed.
+    has_pruned_ranges: bool,
     neighbours: NeighbourTable,
     neighbours6: NeighbourTable,
 }
@@ -45,6 +48,7 @@ impl Prerequisites {
             bridge,
             kernel,
             nics: Nics::default(),
+            has_pruned_ranges: false,
             neighbours: NeighbourTable::default(),
             neighbours6: NeighbourTable::default(),
         }
@@ -56,6 +60,30 @@ impl Prerequisites {
     /// Fails if the netlink request fails or times out.
     pub async fn overlapping_routes(&self, needs: &Needs) -> Result<Vec<Problem>, Error> {
         Ok(check::overlapping(needs, &affecting(&self.kernel, needs).await?))
+    }
+
+    /// Writes the routes that keep packets for containers off the default route.
+    ///
+    /// # Errors
+    /// Fails if a netlink request times out, or the kernel rejects a route.
+    pub async fn guard_ranges(&mut self, needs: &Needs) -> Result<(), Error> {
+        ranges::add(&self.kernel, needs).await?;
+        if !self.has_pruned_ranges {
+            ranges::retain(&self.kernel, &self.bridge, &needs.ranges).await?;
+            self.has_pruned_ranges = true;
+        }
+        Ok(())
+    }
+
+    /// Removes those routes, and resets `src_valid_mark` where Weft has set it.
+    pub(crate) async fn teardown(&self) -> Result<(), Error> {
+        for nic in settings::interfaces() {
+            let path = format!("net/ipv4/conf/{nic}/src_valid_mark");
+            if settings::read(&path) == Some(MARK_IS_VALID) {
+                settings::write(&self.kernel, &path, 0).await?;
+            }
+        }
+        ranges::retain(&self.kernel, &self.bridge, &BTreeSet::new()).await
     }
 
     /// Restores the bridge's missing routes, and reports foreign routes and routing rules that conflict with them. This
@@ -163,6 +191,8 @@ impl Prerequisites {
     /// full. Call this periodically, because netlink does not report most of these changes. A call reads about a dozen
     /// small files, so it is cheap enough to run every second.
     pub async fn keep_settings(&mut self, needs: &Needs) -> Vec<Problem> {
+        let nics = self.nics.addressed.difference(&needs.other_bridges).filter(|_| needs.has_routes);
+        self.nics.strict = nics.filter(|nic| settings::has_strict_rp_filter(nic)).cloned().collect();
         let mut problems = Vec::new();
         for setting in needed(needs, &self.nics) {
             let Some(value) = settings::read(&setting.path).filter(|value| !setting.good.contains(value))

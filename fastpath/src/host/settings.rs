@@ -7,6 +7,9 @@ use weft_problem::{Code, Command, Installation, Problem, Remedy, Severity};
 use super::Needs;
 use crate::subnets::forwarding::Forwarding;
 
+/// The kernel takes every `src_valid_mark` but 0 as "on". This value shows that Weft has set it.
+pub(super) const MARK_IS_VALID: i32 = 6783;
+
 /// An integer sysctl and its acceptable values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Setting {
@@ -71,6 +74,8 @@ pub(crate) struct Nics {
     /// Whether the whole host forwards IPv4, and IPv6.
     pub(crate) is_router: bool,
     pub(crate) is_router6: bool,
+    /// The interfaces whose strict `rp_filter` would refuse packets from a remote subnet.
+    pub(crate) strict: BTreeSet<String>,
     /// The interfaces that the forwarding filter restricts.
     pub(crate) filtered: BTreeSet<Forwarding>,
 }
@@ -96,6 +101,10 @@ pub(crate) fn needed(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         let harm = "packets from other hosts' routed subnets are dropped, and Docker containers get no replies while another \
                     host owns their `weft egress` VIP";
         settings.push(Setting::reported(ipv4("all", "rp_filter"), not_strict, harm));
+    }
+    for nic in &nics.strict {
+        let harm = "rp_filter drops the connections that come from a routed subnet by this interface";
+        settings.push(Setting::managed(ipv4(nic, "src_valid_mark"), &[MARK_IS_VALID, 1], harm));
     }
     if needs.addresses.iter().any(|address| address.addr().is_ipv6()) {
         let harm = "this host and its containers cannot reach each other over IPv6";

@@ -10,10 +10,11 @@ use crate::error::Error;
 
 /// `IFLA_INET_CONF`: the netlink attribute for per-interface IPv4 sysctls. IPv6 sysctls cannot be written over netlink.
 const INET_CONF: u16 = 1;
-/// `IPV4_DEVCONF_FORWARDING`, `IPV4_DEVCONF_TAG` and `IPV4_DEVCONF_ARP_IGNORE`.
+/// The numbers of `IPV4_DEVCONF_*`.
 const FORWARDING: u16 = 1;
 const TAG: u16 = 12;
 const ARP_IGNORE: u16 = 19;
+const SRC_VMARK: u16 = 24;
 
 /// Reads a sysctl. Returns `None` if this kernel does not have it, or its interface is gone.
 pub(crate) fn read<T: FromStr>(path: &str) -> Option<T> {
@@ -26,6 +27,18 @@ pub(crate) fn is_router(is_ipv6: bool) -> bool {
     read(path).is_some_and(|value: i32| value != 0)
 }
 
+/// Whether an interface accepts a packet only if the route to its source leaves there.
+pub(crate) fn has_strict_rp_filter(interface: &str) -> bool {
+    let value = |name| read::<i32>(&format!("net/ipv4/conf/{name}/rp_filter"));
+    value("all").max(value(interface)) == Some(1)
+}
+
+/// Returns the names that have IPv4 sysctls: all interfaces, `all` and `default`.
+pub(crate) fn interfaces() -> impl Iterator<Item = String> {
+    let entries = std::fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok())
+}
+
 /// Writes a sysctl through `/proc/sys`. If that fails, as it does in a pod, a per-interface IPv4 sysctl is written over
 /// netlink instead.
 pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(), Error> {
@@ -35,6 +48,7 @@ pub(crate) async fn write(kernel: &Kernel, path: &str, value: i32) -> Result<(),
         Some((interface, "forwarding")) => (interface, FORWARDING),
         Some((interface, "tag")) => (interface, TAG),
         Some((interface, "arp_ignore")) => (interface, ARP_IGNORE),
+        Some((interface, "src_valid_mark")) => (interface, SRC_VMARK),
         Some(_) | None => return Err(Error::kernel(path, "write", &error)),
     };
     let message = named(interface).append_extra_attribute(devconf(number, value.cast_unsigned())).build();

@@ -378,6 +378,7 @@ impl Fastpath {
                 Err(error) => done.errors.push(error),
             }
         }
+        done.errors.extend(self.prerequisites.teardown().await.err());
         // Remove the firewall rules last, because a VXLAN device must never exist without the source filter.
         self.firewall.teardown(&mut done).await;
         done

@@ -19,7 +19,6 @@
 //!     ip daddr 127.0.0.0/8 ip daddr != 127.0.0.1 accept
 //!     dnat ip to meta l4proto . th dport map @all-addresses4
 //!   }
-//!   chain misrouted { oifgroup != <ours> ct status dnat ip daddr @containers-4 drop }
 //!   chain postrouting { oifgroup <ours> ct label 126 masquerade fully-random }
 //! }
 //! ```
@@ -31,28 +30,19 @@
 //! connections are masqueraded, because their replies would bypass the translation or, for 127.0.0.1, be unroutable.
 //! Network policies run between DNAT and SNAT, and therefore see the real client and server.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, inside, is, is_dnat, is_protocol, octets, rule, within,
+    IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
 };
-use weft_nftables::{Chain, CtKey, Element, Expression, Key, Meta, NatMap, Rule, Set, Table};
-use weft_problem::DropReason;
+use weft_nftables::{Chain, Element, Expression, Key, Meta, NatMap, Rule, Set, Table};
 
 use super::{HostPort, Nat, Reserved};
-use crate::drops::drop;
 use crate::names::GROUP;
+use crate::pipeline::{self, HAIRPIN};
 use crate::vxlan::filter::LOOPBACK;
 
-/// The lowest priority value that the kernel allows for a NAT chain. Chains with this priority run first.
-const FIRST: i32 = -199;
-/// The DNAT priority of published ports: just after `NF_IP_PRI_NAT_DST`, so that kube-proxy's service ports win.
-const AFTER_OTHERS: i32 = -99;
-/// `NF_IP_PRI_NAT_SRC`.
-const SOURCE_NAT: i32 = 100;
-/// The conntrack label of hairpin connections, which are masqueraded.
-const HAIRPIN: [u8; 16] = (1_u128 << 126).to_le_bytes();
 const PORTS: &str = "ports";
 const PUBLISHED: &str = "published";
 
@@ -62,22 +52,19 @@ pub(super) fn table(nat: &Nat) -> Table {
     let to_peers = mesh.iter().flat_map(|port| reserve(HostPort { address: None, ..*port }, Vec::new()));
     let outward = to_peers.chain(local.iter().flat_map(|port| reserve(*port, to_this_host())));
     let mut chains = vec![
-        ("reserved-in", Hook::Prerouting.nat(FIRST, inward.collect())),
-        ("reserved-out", Hook::Output.nat(FIRST, outward.collect())),
+        ("reserved-in", pipeline::RESERVED_IN.with(inward.collect())),
+        ("reserved-out", pipeline::RESERVED_OUT.with(outward.collect())),
     ];
     let mut sets = BTreeMap::new();
     if nat.publishes() {
         chains.extend([("prerouting", prerouting()), ("output", output()), (PUBLISHED, published())]);
+        chains.push(("postrouting", pipeline::HOST_PORT_HAIRPIN.with(vec![masquerade_hairpin()])));
         sets.extend(NatMap::ALL.map(|map| (name(map), map.with(nat.translations()))));
         let ports = nat.translations().map(|translation| Element::Port(translation.port));
         sets.insert(PORTS.to_owned(), Set::new(Key::Port, ports.collect()));
     }
     let chains = chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect();
-    let mut table = Table { flags: 0, chains, sets };
-    if nat.publishes() {
-        add_postrouting(&mut table, &nat.translations().map(|translation| translation.to.ip()).collect());
-    }
-    table
+    Table { flags: 0, chains, sets }
 }
 
 /// Returns the rules that protect a port from other programs' DNAT, by translating its connections to their original
@@ -101,15 +88,16 @@ fn prerouting() -> Chain {
     let rules = vec![
         accept("not published", vec![destination_port(), Expression::NotIn(PORTS.to_owned())]),
         accept("loopback destination", to_loopback.concat()),
-        rule("from a container", [is_ours(Meta::GroupIn), to_this_host(), set_label()].concat()),
+        rule("from a container", [is_ours(Meta::GroupIn), to_this_host(), HAIRPIN.set()].concat()),
         rule("to this host", [to_this_host(), vec![goto(PUBLISHED)]].concat()),
     ];
-    Hook::Prerouting.nat(AFTER_OTHERS, rules)
+    pipeline::HOST_PORTS_IN.with(rules)
 }
 
 fn output() -> Chain {
-    let parts = [vec![destination_port(), within(PORTS)], to_this_host(), set_label(), vec![goto(PUBLISHED)]];
-    Hook::Output.nat(AFTER_OTHERS, vec![rule("from this host", parts.concat())])
+    let parts =
+        [vec![destination_port(), within(PORTS)], to_this_host(), HAIRPIN.set(), vec![goto(PUBLISHED)]];
+    pipeline::HOST_PORTS_OUT.with(vec![rule("from this host", parts.concat())])
 }
 
 fn published() -> Chain {
@@ -126,32 +114,10 @@ fn published() -> Chain {
     Chain { base: None, rules }
 }
 
-/// Adds the chains that see a connection after DNAT to one of `containers`, and after routing.
-///
-/// While the bridge has no address, the default route matches. It would send the packet unencrypted, so that is dropped.
-pub(crate) fn add_postrouting(table: &mut Table, containers: &BTreeSet<IpAddr>) {
-    let mut misrouted = Vec::new();
-    for version in IpVersion::ALL {
-        let name = version.name("containers");
-        let addresses = containers.iter().copied().filter(|address| IpVersion::of(*address) == version);
-        let to_one = version.destination().within(&name);
-        let parts = [is_not_ours(Meta::GroupOut), is_dnat(), version.only(), to_one];
-        misrouted.push(drop(DropReason::WrongInterface, parts.concat()));
-        table.sets.insert(name, Set::new(version.key(), addresses.map(Element::Address).collect()));
-    }
-    table.chains.insert("misrouted".to_owned(), Hook::Postrouting.nat(FIRST, misrouted));
-    table.chains.insert("postrouting".to_owned(), masquerade());
-}
-
-/// Returns the chain that masquerades connections with the hairpin label.
-fn masquerade() -> Chain {
-    let has_label = vec![
-        Expression::Ct(CtKey::Labels),
-        Expression::Masked(HAIRPIN.into()),
-        Expression::IsNot(vec![0; 16]),
-    ];
-    let parts = [is_ours(Meta::GroupOut), has_label, vec![Expression::Masquerade]];
-    Hook::Postrouting.nat(SOURCE_NAT, vec![rule("masquerade so that replies return here", parts.concat())])
+/// Returns the rule that masquerades connections with the hairpin label.
+pub(crate) fn masquerade_hairpin() -> Rule {
+    let parts = [is_ours(Meta::GroupOut), HAIRPIN.is_set(), vec![Expression::Masquerade]];
+    rule("masquerade so that replies return here", parts.concat())
 }
 
 fn name(map: NatMap) -> String {
@@ -169,8 +135,4 @@ pub(crate) fn is_ours(group: Meta) -> Vec<Expression> {
 
 pub(crate) fn is_not_ours(group: Meta) -> Vec<Expression> {
     vec![Expression::Meta(group), Expression::IsNot(GROUP.to_ne_bytes().into())]
-}
-
-pub(crate) fn set_label() -> Vec<Expression> {
-    vec![Expression::Value(HAIRPIN.into()), Expression::SetCt(CtKey::Labels)]
 }

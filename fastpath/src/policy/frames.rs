@@ -38,7 +38,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept, is, within};
+use weft_nftables::builder::{IpVersion, accept, is, within};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
     ARP_EXCESS, ETHER_TYPE, IIFNAME, IP_DADDR, IP_SADDR, IP6_DADDR, IP6_SADDR, OIFNAME, concat,
@@ -50,10 +50,7 @@ use weft_problem::DropReason;
 use super::{Isolated, icmp};
 use crate::drops::{Blame, with_counters};
 use crate::names::BridgeName;
-
-/// The priority of both chains. They must run before `br_netfilter` (priority -1 or 0), which may divert packets from
-/// the bridge to the IP stack, and skips the remaining hooks of priority 0 when it returns them.
-const EARLY: i32 = -200;
+use crate::pipeline;
 
 const PORTS: &str = "ports";
 const SENDERS: &str = "senders";
@@ -78,9 +75,9 @@ pub(super) fn table(bridge: &BridgeName, isolated: &[Isolated<'_>]) -> Table {
         });
         table.sets.insert(ip.name("sources"), with_addresses(ip, sources));
     }
-    table.chains.insert("forward".to_owned(), Hook::Forward.filter(EARLY, forward(bridge)));
+    table.chains.insert("forward".to_owned(), pipeline::POLICY_FRAMES.with(forward(bridge)));
     if others().next().is_some() {
-        table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(EARLY, prerouting()));
+        table.chains.insert("prerouting".to_owned(), pipeline::POLICY_FRAMES_IN.with(prerouting()));
     }
     with_counters(table)
 }

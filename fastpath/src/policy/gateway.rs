@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, IpVersion, accept};
+use weft_nftables::builder::{IpVersion, accept};
 use weft_nftables::{Element, Expression, Family, Meta, Set, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
@@ -25,10 +25,9 @@ use super::secondary::GATEWAY_BRIDGE;
 use super::{Grant, icmp};
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
+use crate::pipeline;
 
 const WHAT: &str = "permits on Docker's gateway bridge";
-/// Before conntrack (-200), so that a closed container creates no entries.
-const PRIORITY: i32 = -290;
 const PERMITS: &str = "permits";
 
 pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
@@ -87,8 +86,8 @@ fn table(addresses: &BTreeSet<IpAddr>) -> Table {
     };
     let from = rules(Meta::InterfaceIn, Blame::Source, IpVersion::source);
     let to = rules(Meta::InterfaceOut, Blame::Destination, IpVersion::destination);
-    table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from));
-    table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to));
+    table.chains.insert("prerouting".to_owned(), pipeline::GATEWAY_PERMITS_IN.with(from));
+    table.chains.insert("postrouting".to_owned(), pipeline::GATEWAY_PERMITS_OUT.with(to));
     with_counters(table)
 }
 

@@ -28,7 +28,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_protocol, rule, within};
+use weft_nftables::builder::{IpVersion, accept, goto, is, is_protocol, rule, within};
 use weft_nftables::field::{Field, IP_DADDR, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{CtKey, Expression, Meta, Rule, Table, state};
@@ -36,17 +36,16 @@ use weft_policy::{DNS_ADDRESS, Direction};
 use weft_problem::DropReason;
 
 use super::conditions::add_addresses;
-use super::{EVALUATE, End, Isolated, PRIORITY, add_chain, icmp, is_state, midstream};
+use super::{EVALUATE, End, Isolated, add_chain, icmp, is_state, midstream};
 use crate::drops::Blame;
 use crate::nat::rules::{is_not_ours, is_ours};
+use crate::pipeline;
 
 const SECONDARY: &str = "secondary";
 const RESTRICTED: &str = "restricted";
 const EGRESS: &str = "egress-to-host";
 const PICKUP: &str = "pickup";
 const DNS_PORT: u16 = 53;
-/// With IPVS, a service's address is one of the host. IPVS takes or translates those packets at priority 99.
-const AFTER_IPVS: i32 = 110;
 
 /// Adds the chains of the input hook that the containers need. Returns the rules for the chain `output`.
 pub(super) fn add_to(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> {
@@ -67,7 +66,7 @@ fn add_other_bridges(table: &mut Table, isolated: &[Isolated<'_>]) -> Vec<Rule> 
             ip.restrict(rule("on another bridge", vec![address(ip), within(&set), goto(EVALUATE)]))
         }))
     };
-    table.chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, evaluate(IpVersion::source)));
+    table.chains.insert("input".to_owned(), pipeline::POLICY_INPUT.with(evaluate(IpVersion::source)));
     evaluate(IpVersion::destination)
 }
 
@@ -87,7 +86,7 @@ fn add_egress(table: &mut Table, isolated: &[Isolated<'_>]) -> Option<Rule> {
     let anonymous =
         [is_ours(Meta::GroupIn), IpVersion::V6.source().is(Ipv6Addr::UNSPECIFIED), vec![goto(EGRESS)]];
     input.push(IpVersion::V6.restrict(rule("from any container", anonymous.concat())));
-    table.chains.insert("to-host".to_owned(), Hook::Input.filter(AFTER_IPVS, input));
+    table.chains.insert("to-host".to_owned(), pipeline::POLICY_TO_HOST.with(input));
     add_chain(table, EGRESS, egress());
     add_chain(table, PICKUP, midstream::label_rules());
     Some(rule(

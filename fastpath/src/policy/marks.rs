@@ -28,10 +28,10 @@ use weft_nftables::{Chain, CtKey, Element, Expression, Key, Set, Table, state};
 
 use super::{EVALUATE, FORWARD, interfaces, is_state};
 use crate::names::BridgeName;
+use crate::pipeline::VERDICT_MARKS;
 
 const CURRENT: &str = "current";
-/// The top four bits of our marks, which distinguish them from those of other programs.
-const OUR_MARKS: u32 = 0x7000_0000;
+/// The bits that distinguish our marks from those of other programs.
 const OUR_MARKS_MASK: u32 = 0xf000_0000;
 
 /// The version counter of the policy table, from which conntrack marks are derived. Clones share the counter.
@@ -64,7 +64,7 @@ impl Marks {
 
     fn latest(&self) -> u32 {
         let version = self.0.load(Ordering::Relaxed);
-        OUR_MARKS | u32::try_from(version & u64::from(!OUR_MARKS_MASK)).expect("28 bits")
+        VERDICT_MARKS | u32::try_from(version & u64::from(!OUR_MARKS_MASK)).expect("28 bits")
     }
 }
 
@@ -88,7 +88,7 @@ fn forward(evaluation: &Chain, bridge: &BridgeName, mark: u32) -> Chain {
     let has = |mark: u32| vec![Expression::Ct(CtKey::Mark), Expression::Is(bytes(mark))];
     let has_ours = || {
         let first = Expression::Masked(bytes(OUR_MARKS_MASK));
-        vec![Expression::Ct(CtKey::Mark), first, Expression::Is(bytes(OUR_MARKS))]
+        vec![Expression::Ct(CtKey::Mark), first, Expression::Is(bytes(VERDICT_MARKS))]
     };
     let is_old = vec![Expression::Ct(CtKey::Mark), Expression::NotIn(CURRENT.to_owned())];
     let between = interfaces(&Expression::Is(padded(bridge)));

@@ -17,10 +17,11 @@
 use weft_nftables::builder::{goto, is_protocol, rule};
 use weft_nftables::field::{META_L4PROTO, TCP_FLAGS};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{CtKey, Element, Expression, Key, Rule, Set, Table, state};
+use weft_nftables::{Element, Expression, Key, Rule, Set, Table, state};
 use weft_policy::Direction;
 
 use super::{End, add_chain, is_state, look_up};
+use crate::pipeline;
 
 /// The TCP flags SYN and ACK.
 const SYN: u8 = 2;
@@ -29,8 +30,6 @@ const ACK: u8 = 16;
 const CLIENT_PORTS: u16 = 32_768;
 /// For this many seconds after the table is created, a new UDP flow may be one that began before conntrack was enabled.
 const YOUNG: u64 = 10;
-/// The conntrack label (bit 127) of connections that were picked up mid-stream.
-const MIDSTREAM_LABEL: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80];
 const MIDSTREAM: &str = "midstream";
 
 /// Returns the rules of the chain `evaluate` that label mid-stream pickups and send them to the chain `midstream`.
@@ -42,16 +41,12 @@ pub(super) fn dispatch_rules() -> Vec<Rule> {
 
 /// Matches the packets of a connection that was picked up mid-stream.
 pub(super) fn is_labelled() -> Vec<Expression> {
-    vec![
-        Expression::Ct(CtKey::Labels),
-        Expression::Masked(MIDSTREAM_LABEL.to_vec()),
-        Expression::IsNot(vec![0; 16]),
-    ]
+    pipeline::MIDSTREAM.is_set()
 }
 
 /// Returns the rules that label mid-stream pickups.
 pub(super) fn label_rules() -> Vec<Rule> {
-    let label = || vec![Expression::Value(MIDSTREAM_LABEL.to_vec()), Expression::SetCt(CtKey::Labels)];
+    let label = || pipeline::MIDSTREAM.set();
     let no_beginning = vec![TCP_FLAGS, Expression::Masked(vec![SYN | ACK]), Expression::IsNot(vec![SYN])];
     let young = META_L4PROTO.within("young");
     vec![

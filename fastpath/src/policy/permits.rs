@@ -36,7 +36,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_nftables::builder::{Hook, goto, is, rule, within};
+use weft_nftables::builder::{goto, is, rule, within};
 use weft_nftables::ether_type::ARP;
 use weft_nftables::field::{ARP_DADDR_IP, ETHER_TYPE, IIFNAME, concat};
 use weft_nftables::{Element, Expression, Family, Key, Meta, Set, Table, TableChange, TableId};
@@ -45,10 +45,9 @@ use weft_problem::DropReason;
 use super::add_chain;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
+use crate::pipeline;
 
 const WHAT: &str = "permits of containers";
-/// After anti-spoofing (-300), and before `br_netfilter` (0) may divert a packet from the bridge.
-const PRIORITY: i32 = -290;
 
 const PERMITS: &str = "permits";
 const CLOSED: &str = "closed";
@@ -111,8 +110,8 @@ impl Permits {
         let to = self
             .is_closed(bridge, Meta::InterfaceOut, Meta::GroupOut)
             .map(|closed| Blame::OutputPort.drop(DropReason::PolicyPending, closed));
-        table.chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, from.collect()));
-        table.chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, to.collect()));
+        table.chains.insert("prerouting".to_owned(), pipeline::PERMITS_IN.with(from.collect()));
+        table.chains.insert("postrouting".to_owned(), pipeline::PERMITS_OUT.with(to.collect()));
         let remember = concat([IIFNAME, ARP_DADDR_IP], Expression::UpdateSet(ASKED.0.to_owned()));
         let rules = vec![
             rule("record the ARP request", [ETHER_TYPE.is(ARP), remember].concat()),

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, inside, is_protocol};
+use weft_nftables::builder::{IpVersion, inside, is_protocol};
 use weft_nftables::ether_type::IPV4;
 use weft_nftables::field::{IIFNAME, IP_DADDR, META_PROTOCOL, TH_DPORT};
 use weft_nftables::{Element, Family, Key, Set, Table, TableId};
@@ -26,14 +26,13 @@ use weft_problem::DropReason;
 use crate::MacAddr;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, table_name};
+use crate::pipeline;
 use crate::vxlan::filter::{Filter, LOOPBACK};
 
 /// The bridge through which Docker gives our containers published ports and external access.
 pub(crate) const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 pub(crate) const WHAT: &str = "filter for secondary interfaces of containers";
 pub(crate) const INTERFACES: &str = "interfaces";
-/// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
-const PRIORITY: i32 = -300;
 
 /// The secondary interfaces of all containers of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -124,9 +123,11 @@ pub(crate) fn table(family: Family, filter: &Filter, ingress: &BTreeSet<String>)
         }
     }
     let interfaces = Set::new(Key::Interface, ingress.iter().cloned().map(Element::Interface).collect());
+    let base =
+        if family == Family::Bridge { pipeline::SECONDARY_FRAMES } else { pipeline::SECONDARY_PACKETS };
     with_counters(Table {
         flags: 0,
-        chains: [("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules))].into(),
+        chains: [("prerouting".to_owned(), base.with(rules))].into(),
         sets: [(INTERFACES.to_owned(), interfaces)].into(),
     })
 }

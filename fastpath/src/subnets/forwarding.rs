@@ -17,18 +17,19 @@
 //!
 //! When Docker or an administrator sets `ip_forward`, the restriction ends.
 
-use weft_nftables::builder::{Hook, IpVersion, accept, is_message, suppress};
+use weft_nftables::builder::{IpVersion, accept, is_message, is_reply, suppress};
 use weft_nftables::field::{IIFNAME, OIFNAME};
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{Family, Meta, Table, TableChange, TableId};
 use weft_problem::DropReason;
 
 use super::routing::HostRouting;
-use super::rules::{bridged_frames, interfaces, is_mark, is_reply};
+use super::rules::{bridged_frames, interfaces};
 use super::{HERE, SubnetRoutes, mark};
 use crate::drops::drop;
 use crate::names::{BridgeName, table_name};
 use crate::nat::rules::is_ours;
+use crate::pipeline::{self, is_mark};
 
 const WHAT: &str = "forwarding filter";
 /// The IP protocols and ICMP types of redirects (RFC 792, RFC 4861).
@@ -94,7 +95,7 @@ fn table(subnets: &SubnetRoutes, host: &HostRouting, bridge: &BridgeName) -> Tab
             .push(suppress("ICMP redirect", [is_message(protocol, redirect), OIFNAME.within(&set)].concat()));
         table.sets.insert(set, interfaces(host.opened(version)));
     }
-    table.chains.insert("forward".to_owned(), Hook::Forward.filter(0, forward));
-    table.chains.insert("output".to_owned(), Hook::Output.filter(0, output));
+    table.chains.insert("forward".to_owned(), pipeline::NOT_A_ROUTER.with(forward));
+    table.chains.insert("output".to_owned(), pipeline::NIC_REDIRECTS.with(output));
     table
 }

@@ -7,19 +7,27 @@ mod guard;
 mod observe;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use weft_problem::{Code, Command, Problem, Remedy};
 
 use super::routing::HostRouting;
-use super::{NOWHERE, SubnetRoutes, mark};
+use super::{NOWHERE, SubnetRoutes, Target, longest_match, mark};
 use crate::error::Error;
 use crate::io::netlink::Kernel;
-use crate::names::{BridgeName, route_marks_of};
+use crate::io::routes::device_towards;
+use crate::names::BridgeName;
+use crate::nat::Reserved;
+use crate::pipeline::{RULE_MARKED, route_marks_of};
+use crate::vip::VipOwner;
 use crate::vip::io::routes;
-use crate::vip::{DesiredVips, VipOwner};
 use guard::Guard;
 use observe::Interface;
+
+/// The most diverted subnets that are reported.
+const REPORT_LIMIT: usize = 10;
 
 /// Manages the routes to the announcers of subnets. The nftables rules are written by the firewall.
 pub struct RouteKeeper {
@@ -71,18 +79,42 @@ impl RouteKeeper {
         Ok(())
     }
 
-    /// Writes the routes for packets without a mark, where they differ from what [`Self::observe`] has found.
+    /// Writes the routes and rules for every sender, where they differ from what [`Self::observe`] has found.
     ///
     /// # Errors
     /// Returns the first change that the kernel rejected.
     pub async fn keep_guard(
         &mut self,
         subnets: &SubnetRoutes,
-        vips: &DesiredVips,
+        ports: &Reserved,
         host: &HostRouting,
     ) -> Result<(), Error> {
-        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, vips, host).await;
+        let result = self.guard.converge(&self.kernel, &self.bridge, subnets, ports, host).await;
         result.inspect_err(|_| self.routes_changed())
+    }
+
+    /// Reports the remote subnets that an earlier routing rule of another program takes elsewhere.
+    ///
+    /// # Errors
+    /// Fails if a netlink request times out.
+    pub async fn diverted(&self, subnets: &SubnetRoutes, host: &HostRouting) -> Result<Vec<Problem>, Error> {
+        let targets = subnets.targets(host);
+        let is_remote =
+            |address: &IpAddr| longest_match(&targets, (*address).into()).is_some_and(Target::is_remote);
+        let mut problems = Vec::new();
+        for subnet in subnets.routes.keys() {
+            // One end of the subnet may be on a link of this host.
+            let mut ends = subnet.hosts().take(1).chain(subnet.hosts().next_back());
+            let Some(address) = ends.find(is_remote) else { continue };
+            let device = device_towards(&self.kernel, address).await?;
+            if device.as_deref().is_none_or(|device| device != self.bridge.as_str() && device != "lo") {
+                problems.push(diverted(*subnet, device.as_deref()));
+            }
+            if problems.len() == REPORT_LIMIT {
+                break;
+            }
+        }
+        Ok(problems)
     }
 
     /// Writes the route and the rule of each announcer, and removes the obsolete ones.
@@ -117,6 +149,20 @@ impl RouteKeeper {
         let mut host = Arc::default();
         self.converge(&none).await?;
         self.observe(&none, &mut host).await?;
-        self.keep_guard(&none, &DesiredVips::default(), &host).await
+        self.keep_guard(&none, &Reserved::default(), &host).await
     }
+}
+
+fn diverted(subnet: IpNet, device: Option<&str>) -> Problem {
+    let family = if subnet.addr().is_ipv4() { "-4" } else { "-6" };
+    // Without a priority, a new rule precedes all others.
+    let add = format!("ip {family} rule add to {subnet} goto {RULE_MARKED}");
+    let route = device.map_or_else(|| "nowhere".to_owned(), |device| format!("to {device}"));
+    Problem::error(
+        Code::RouteDiverted,
+        subnet,
+        format!("another program's routing rule sends packets for {subnet} {route}, not into the overlay"),
+        Remedy::new("put a routing rule before that of the VPN, now and whenever the VPN starts")
+            .with(Command::local(add.split(' '))),
+    )
 }

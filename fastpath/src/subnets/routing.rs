@@ -112,7 +112,7 @@ mod tests {
             ("192.0.2.0/24", false, &["wan"], Reach::DefaultRoute),
             ("192.0.2.0/24", true, &[], Reach::CutOff),
         ] {
-            let own = OwnSubnet { is_admitted: true, had_route };
+            let own = OwnSubnet { is_approved: true, is_admitted: true, had_route };
             let subnets = SubnetRoutes { own: [(net(subnet), own)].into(), ..SubnetRoutes::default() };
             assert_eq!(Vec::from_iter(host().interfaces_into(net(subnet), own)), interfaces, "{subnet}");
             assert_eq!(host().reach(&subnets)[&net(subnet)], reach, "{subnet}");

@@ -4,15 +4,17 @@
 //! table inet weftsubnets-<bridge> {                              (an outline, without IPv6)
 //!   chain prerouting {
 //!     ip saddr != <range> iifgroup <ours> ct direction original jump arrival
+//!     iifgroup != <ours> ip saddr @remote-4 jump by-nic
 //!     ip daddr <range> accept
 //!     ct direction reply goto replies
 //!     iifgroup <ours> goto select
 //!     iifname @bridges ip saddr @clients-4 goto select           Docker's second interface
 //!     ip saddr <subnet of this host> iifname <its NIC> goto machine
 //!   }
-//!   chain own-replies { ct direction original accept; ct label 125 goto back }
+//!   chain own-replies { ct direction reply goto replies }
+//!   chain by-nic  { ct direction original ct label set 124 }
 //!   chain arrival { ct label set 125; ether saddr <announcer> ct label set <its number> }
-//!   chain replies { ct label 125 goto back; goto underlay }
+//!   chain replies { ct label 125 goto back; ct label 124 goto underlay; … }
 //!   chain back    { ct label <number> meta mark set <mark of that announcer> accept; goto select }
 //!   chain select {                                               longest prefix first
 //!     ip daddr <on-link network> iifname != @limited-4 accept
@@ -34,8 +36,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, inside, is, is_dnat, is_ethernet, is_protocol, octets,
-    outside, rule,
+    IpVersion, accept, destination_port, from, goto, inside, is_dnat, is_ethernet, is_not_dnat, is_original,
+    is_protocol, is_reply, is_state, octets, outside, rule, to,
 };
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME, OIFNAME, TCP_FLAGS};
 use weft_nftables::protocol::TCP;
@@ -48,22 +50,17 @@ use super::routing::HostRouting;
 use super::{HERE, NOWHERE, NextHop, SubnetRoutes, mark};
 use crate::MacAddr;
 use crate::drops::drop;
-use crate::names::{BridgeName, has_mark, route_marks_of, table_name};
+use crate::names::{BridgeName, table_name};
 use crate::nat::Reserved;
 use crate::nat::rules::{is_not_ours, is_ours};
+use crate::pipeline::{
+    self, BY_ANNOUNCER, BY_NIC, Label, MARK_UNDERLAY, has_mark, is_mark, route_marks_of, set_mark,
+};
 use crate::vip::DesiredVips;
-use crate::vip::egress::{is_not_unicast, marked, set_mark, suppress_redirects};
+use crate::vip::egress::{is_not_unicast, marked, suppress_redirects};
 
 const WHAT: &str = "subnet routes";
 const BRIDGES: &str = "bridges";
-/// Chain priorities: just after the marks of VIP egress, just before `NF_IP_PRI_NAT_SRC`, and just after it.
-const AFTER_EGRESS: i32 = -89;
-const BEFORE_MASQUERADE: i32 = 98;
-const AFTER_MASQUERADE: i32 = 110;
-/// The conntrack label of a machine's connection that came through the overlay. Masquerade has 126, and policies 127.
-const ARRIVED: u16 = 125;
-/// A mark that no routing rule matches, so that a packet passes the guard and takes the host's routes.
-const UNDERLAY: u32 = 0x7400_0000;
 /// The TCP flag.
 const SYN: u8 = 2;
 
@@ -90,42 +87,40 @@ impl SubnetRules<'_> {
 
     fn table(&self) -> Table {
         let numbers = self.subnets.numbered();
-        let mut arrival = vec![rule("through the overlay", set_label(ARRIVED))];
+        let mut arrival = vec![rule("through the overlay", BY_ANNOUNCER.set())];
         let mut back = Vec::new();
         for (mac, number) in numbers.iter().filter(|(_, number)| **number < SubnetRoutes::SYMMETRIC) {
             let from_it = [is_ethernet(), ETHER_SADDR.is(mac.octets())].concat();
-            arrival.push(rule("from an announcer", [from_it, set_label(*number)].concat()));
+            arrival.push(rule("from an announcer", [from_it, Label(*number).set()].concat()));
             back.push(accept(
                 "to that announcer",
-                [has_label(*number, true), self.mark_for(*number)].concat(),
+                [Label(*number).is_set(), self.mark_for(*number)].concat(),
             ));
         }
         back.push(branch("by the route", Vec::new(), "select"));
-        let reply = vec![
-            branch("through the overlay", has_label(ARRIVED, true), "back"),
-            branch("outside the overlay", Vec::new(), "underlay"),
-        ];
         let mut output = suppress_redirects();
-        output.push(accept("connection of this host", is_original()));
-        output.push(branch("reply to a subnet", has_label(ARRIVED, true), "back"));
-        output.extend(self.to_containers_by_a_nic());
+        output.push(branch("reply", is_reply(), "replies"));
         let regular = |rules| Chain { base: None, rules };
         let chains = [
-            ("prerouting", Hook::Prerouting.filter(AFTER_EGRESS, self.prerouting())),
-            ("own-replies", Hook::Output.route(AFTER_EGRESS, output)),
+            ("prerouting", pipeline::ROUTE_MARK.with(self.prerouting())),
+            ("own-replies", pipeline::ROUTE_REPLIES.with(output)),
             ("arrival", regular(arrival)),
-            ("replies", regular(reply)),
+            ("replies", regular(self.replies())),
             ("back", regular(back)),
-            ("underlay", regular(to_remote("past the guard", &[is_mark(0), set_mark(UNDERLAY)].concat()))),
+            (
+                "underlay",
+                regular(to_remote("past the guard", &[is_mark(0), set_mark(MARK_UNDERLAY)].concat())),
+            ),
             ("refused", regular(to_remote("no route leads back", &self.mark_for(NOWHERE)))),
             ("machine", regular(self.machine())),
             ("select", regular(self.select(&numbers))),
-            ("forward", Hook::Forward.filter(0, self.forward())),
-            ("misrouted", regular(self.misrouted())),
+            ("forward", pipeline::ROUTE_FORWARD.with(self.forward())),
+            ("by-nic", regular(by_nic())),
             ("inbound", regular(self.inbound())),
             ("deliver", regular(self.deliver())),
-            ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, self.translations())),
-            ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, self.unmark())),
+            ("postrouting", pipeline::ROUTE_SNAT.with(self.translations())),
+            ("from-host", regular(self.host_translations())),
+            ("unmark", pipeline::ROUTE_UNMARK.with(self.unmark())),
             ("unrouted", regular(self.unrouted())),
         ];
         let chains = chains.into_iter().map(|(name, chain)| (name.to_owned(), chain)).collect();
@@ -170,10 +165,13 @@ impl SubnetRules<'_> {
                 ranges().flat_map(|range| outside(version.source(), *range)).collect(),
                 is_ours(Meta::GroupIn),
                 is_original(),
-                has_label(ARRIVED, false),
+                BY_ANNOUNCER.is_unset(),
                 jump("arrival"),
             ];
             rules.push(rule("connection from a subnet", arrives.concat()));
+            let from_afar = version.source().within(&version.name("remote"));
+            let by_nic = [is_not_ours(Meta::GroupIn), version.only(), from_afar, jump("by-nic")];
+            rules.push(rule("from a remote subnet, by a NIC", by_nic.concat()));
             rules.extend(ranges().map(|range| accept("to a container", to(*range))));
         }
         rules.push(accept("local, broadcast or multicast", is_not_unicast()));
@@ -193,7 +191,21 @@ impl SubnetRules<'_> {
             let chain = if is_admitted(&subnet) { "machine" } else { "refused" };
             rules.push(branch("from a subnet of this host", [from(subnet), IIFNAME.is(nic)].concat(), chain));
         }
-        rules.push(branch("from another container of that bridge", IIFNAME.within(BRIDGES), "underlay"));
+        rules
+    }
+
+    /// Returns the rules that send a reply the way its connection came.
+    fn replies(&self) -> Vec<Rule> {
+        let mut rules = vec![
+            branch("through the overlay", BY_ANNOUNCER.is_set(), "back"),
+            branch("by a NIC", BY_NIC.is_set(), "underlay"),
+        ];
+        // A connection without a label is older than the table. If it can have come through the
+        // overlay, the guard decides.
+        for network in self.subnets.ranges.iter().chain(self.subnets.own.keys()) {
+            rules.push(accept("of unknown origin", [is_not_dnat(), has_server_in(*network)].concat()));
+        }
+        rules.push(branch("outside the overlay", Vec::new(), "underlay"));
         rules
     }
 
@@ -242,7 +254,6 @@ impl SubnetRules<'_> {
     fn forward(&self) -> Vec<Rule> {
         let mut rules =
             vec![accept("within the overlay", [is_ours(Meta::GroupIn), is_ours(Meta::GroupOut)].concat())];
-        rules.extend(self.to_containers_by_a_nic());
         rules.extend([
             accept("to or from a published port", is_dnat()),
             branch("to the overlay", is_ours(Meta::GroupOut), "inbound"),
@@ -255,28 +266,6 @@ impl SubnetRules<'_> {
         if self.subnets.is_confined {
             rules.push(drop(DropReason::NoExternalAccess, [is_ours(Meta::GroupIn), is_original()].concat()));
         }
-        rules
-    }
-
-    /// Returns the rules that find packets for containers on the default route. A new host has no other route to them
-    /// until its bridge has an address.
-    fn to_containers_by_a_nic(&self) -> impl Iterator<Item = Rule> {
-        self.subnets.ranges.iter().map(|range| {
-            rule(
-                "to a container by a NIC",
-                [is_not_ours(Meta::GroupOut), to(*range), jump("misrouted")].concat(),
-            )
-        })
-    }
-
-    /// Returns the rules that drop those packets, if they come from a routed subnet.
-    fn misrouted(&self) -> Vec<Rule> {
-        let mut rules = vec![accept("to this host", OIFNAME.is("lo"))];
-        rules.extend(bridged_frames(self.host).map(|(_, is_bridged)| accept("bridged", is_bridged)));
-        let own = self.subnets.own.keys().copied().map(from);
-        let remote = IpVersion::ALL
-            .map(|version| [version.only(), version.source().within(&version.name("remote"))].concat());
-        rules.extend(own.chain(remote).map(|source| drop(DropReason::WrongInterface, source)));
         rules
     }
 
@@ -320,6 +309,13 @@ impl SubnetRules<'_> {
         }
         // After a failover, the packet may belong to a connection that a machine opened through another announcer.
         rules.push(accept("in mid-stream", [is_protocol(TCP), TCP_FLAGS.has_bits(SYN, 0)].concat()));
+        for version in IpVersion::ALL {
+            // A socket may be bound to an address to which the announcer has no route.
+            let to_afar = version.destination().within(&version.name("remote"));
+            let from_host = vec![Expression::SourceType, Expression::this_host(), goto("from-host")];
+            let conditions = [is_ours(Meta::GroupOut), version.only(), to_afar, from_host];
+            rules.push(rule("from this host to a remote subnet", conditions.concat()));
+        }
         let mut masquerade = |why, conditions: &[Vec<Expression>]| {
             let leaves = [is_ours(Meta::GroupIn), is_not_ours(Meta::GroupOut)].concat();
             rules.push(rule(why, [leaves, conditions.concat(), vec![Expression::Masquerade]].concat()));
@@ -338,6 +334,14 @@ impl SubnetRules<'_> {
         rules
     }
 
+    /// Returns the rules that give this host's own connections a source that the overlay routes.
+    fn host_translations(&self) -> Vec<Rule> {
+        let routed = self.subnets.ranges.iter().copied().chain(self.subnets.admitted());
+        let mut rules = Vec::from_iter(routed.map(|network| accept("routed source", from(network))));
+        rules.push(rule("to the bridge's address", vec![Expression::Masquerade]));
+        rules
+    }
+
     fn unmark(&self) -> Vec<Rule> {
         let is_not_for_here = Expression::Meta(Meta::Mark).is_not(mark(self.bridge, HERE).to_ne_bytes());
         let mut rules = vec![
@@ -350,8 +354,7 @@ impl SubnetRules<'_> {
             rule("clear the mark after routing", [self.is_marked(), set_mark(0)].concat()),
         ];
         if !self.subnets.own.is_empty() {
-            let leaves =
-                [is_reply(), is_not_ours(Meta::GroupOut), has_label(ARRIVED, true), jump("unrouted")];
+            let leaves = [is_reply(), is_not_ours(Meta::GroupOut), BY_ANNOUNCER.is_set(), jump("unrouted")];
             rules.push(rule("reply by a NIC, to a connection through the overlay", leaves.concat()));
         }
         rules
@@ -378,6 +381,16 @@ impl SubnetRules<'_> {
     fn is_marked(&self) -> Vec<Expression> {
         has_mark(route_marks_of(self.bridge))
     }
+}
+
+/// Returns the rules for packets that come from a remote subnet by the underlay.
+fn by_nic() -> Vec<Rule> {
+    // An ICMP error must not label the connection that it is about.
+    let opens = [is_state(state::NEW | state::ESTABLISHED), is_original(), BY_NIC.set()];
+    let mut rules = vec![rule("its replies take the underlay", opens.concat())];
+    rules.extend(to_remote("in transit", &[Expression::Return]));
+    rules.push(rule("for a strict rp_filter", [is_mark(0), set_mark(MARK_UNDERLAY)].concat()));
+    rules
 }
 
 /// Returns, for each bridge of another program, a match for the frames that `br_netfilter` shows as if they were routed.
@@ -424,43 +437,8 @@ fn jump(chain: &str) -> Vec<Expression> {
     vec![Expression::Jump(chain.to_owned())]
 }
 
-fn from(network: IpNet) -> Vec<Expression> {
-    let version = IpVersion::of(network.addr());
-    [version.only(), inside(version.source(), network)].concat()
-}
-
-fn to(network: IpNet) -> Vec<Expression> {
-    let version = IpVersion::of(network.addr());
-    [version.only(), inside(version.destination(), network)].concat()
-}
-
 /// Matches the packets of a connection whose server, after DNAT, is in `network`, and the ICMP errors about them.
 fn has_server_in(network: IpNet) -> Vec<Expression> {
     let server = Expression::CtSource { reply: true, ipv6: network.addr().is_ipv6() };
     [IpVersion::of(network.addr()).only(), inside(server, network)].concat()
-}
-
-pub(super) fn is_mark(mark: u32) -> Vec<Expression> {
-    Expression::Meta(Meta::Mark).is(mark.to_ne_bytes())
-}
-
-fn is_original() -> Vec<Expression> {
-    vec![Expression::Ct(CtKey::Direction), is(&[0])]
-}
-
-pub(super) fn is_reply() -> Vec<Expression> {
-    vec![Expression::Ct(CtKey::Direction), is(&[1])]
-}
-
-fn label(bit: u16) -> Vec<u8> {
-    (1_u128 << bit).to_le_bytes().into()
-}
-
-fn set_label(bit: u16) -> Vec<Expression> {
-    vec![Expression::Value(label(bit)), Expression::SetCt(CtKey::Labels)]
-}
-
-fn has_label(bit: u16, is_set: bool) -> Vec<Expression> {
-    let compare = if is_set { Expression::IsNot } else { Expression::Is };
-    vec![Expression::Ct(CtKey::Labels), Expression::Masked(label(bit)), compare(vec![0; 16])]
 }

@@ -23,35 +23,28 @@
 //! without an owner the traffic is black-holed. The owner sends replies directly to the container, so the bridge of the
 //! container's host must pass them through conntrack.
 //!
-//! The table has three rules that are not shown. One clears the mark after routing, so that the encapsulating VXLAN
-//! packet is not routed by it. One drops ICMP redirects, which would make a container keep using a failed owner. The
-//! third, on the owner, drops packets that another host forwards for a container that the owner does not know yet.
+//! The table has two rules that are not shown. One clears the mark after routing, so that the encapsulating VXLAN
+//! packet is not routed by it. One drops ICMP redirects, which would make a container keep using a failed owner.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, inside, is, is_dnat, is_ethernet, is_message, is_not_dnat, octets, outside,
-    rule, suppress, within,
+    IpVersion, accept, is, is_dnat, is_ethernet, is_message, octets, outside, rule, suppress, within,
 };
 use weft_nftables::field::{ETHER_SADDR, IIFNAME, OIFNAME};
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{CtKey, Element, Expression, Family, Key, Meta, Rule, Set, Table, TableChange, TableId};
-use weft_problem::DropReason;
 
 use super::ingress::name_for;
 use super::{DesiredVips, Egress};
 use crate::MacAddr;
-use crate::drops::drop;
-use crate::names::{BRIDGE_BITS, BridgeName, marks_of, route_marks_of, stable_hash, table_name};
+use crate::names::{BridgeName, stable_hash, table_name};
 use crate::nat::rules::{is_not_ours, is_ours};
+use crate::pipeline::{self, has_mark, marks_of, set_mark};
 
 const WHAT: &str = "VIP egress";
 const BRIDGES: &str = "bridges";
-/// Chain priorities: just after `NF_IP_PRI_NAT_DST`, just before `NF_IP_PRI_NAT_SRC`, and just after it.
-const AFTER_DNAT: i32 = -90;
-const BEFORE_MASQUERADE: i32 = 99;
-const AFTER_MASQUERADE: i32 = 110;
 /// `RTN_UNICAST` and `RTN_UNREACHABLE`.
 const UNICAST: u32 = 1;
 const UNREACHABLE: u32 = 7;
@@ -86,9 +79,8 @@ pub(crate) fn plan(vips: &DesiredVips, bridge: &BridgeName, found: Option<&Table
 
 fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
     let mut table = Table::default();
-    let (mut prerouting, mut forward, mut postrouting) = (not_outward(), Vec::new(), Vec::new());
-    let marks = || vec![Expression::Meta(Meta::Mark), Expression::Masked(BRIDGE_BITS.to_ne_bytes().into())];
-    let ours = marks_of(bridge).to_ne_bytes();
+    let mut prerouting = not_outward();
+    let mut postrouting = Vec::new();
     for (mark, (address, egress)) in marked(vips, bridge) {
         let (version, set) = (IpVersion::of(address), name_for("as", address));
         let outward = [vec![version.source(), within(&set)], outside(version.destination(), egress.range)];
@@ -97,28 +89,15 @@ fn table(vips: &DesiredVips, bridge: &BridgeName) -> Table {
             [version.only(), outward.concat(), set_mark(mark)].concat(),
         ));
         postrouting.extend(translations(mark, address, egress));
-        if egress.takes_others {
-            let lacks =
-                |prefix: u32| [marks(), vec![Expression::IsNot(prefix.to_ne_bytes().into())]].concat();
-            let unmarked = [lacks(marks_of(bridge)), lacks(route_marks_of(bridge))].concat();
-            let stranger =
-                [from_another_host(), unmarked, version.only(), inside(version.source(), egress.range)];
-            forward.push(drop(DropReason::UnknownEgressClient, stranger.concat()));
-        }
         let key = if version == IpVersion::V4 { Key::Ipv4 } else { Key::Ipv6 };
         table.sets.insert(set, Set::new(key, egress.clients.keys().copied().map(Element::Address).collect()));
     }
-    forward.dedup();
-    if !forward.is_empty() {
-        forward.insert(0, accept("to a published port", is_dnat()));
-    }
-    let unmark = rule("clear the mark after routing", [marks(), vec![is(&ours)], set_mark(0)].concat());
+    let unmark = rule("clear the mark after routing", [has_mark(marks_of(bridge)), set_mark(0)].concat());
     let chains = [
-        ("prerouting", Hook::Prerouting.filter(AFTER_DNAT, prerouting)),
-        ("forward", Hook::Forward.filter(0, forward)),
-        ("output", Hook::Output.filter(0, suppress_redirects())),
-        ("postrouting", Hook::Postrouting.nat(BEFORE_MASQUERADE, postrouting)),
-        ("unmark", Hook::Postrouting.filter(AFTER_MASQUERADE, vec![unmark])),
+        ("prerouting", pipeline::EGRESS_MARK.with(prerouting)),
+        ("output", pipeline::EGRESS_REDIRECTS.with(suppress_redirects())),
+        ("postrouting", pipeline::EGRESS_SNAT.with(postrouting)),
+        ("unmark", pipeline::EGRESS_UNMARK.with(vec![unmark])),
     ];
     table.chains.extend(chains.map(|(name, chain)| (name.to_owned(), chain)));
     let bridges = vips.other_bridges.iter().cloned().map(Element::Interface);
@@ -172,18 +151,8 @@ fn translations(mark: u32, address: IpAddr, egress: &Egress) -> Vec<Rule> {
     rules
 }
 
-/// Matches a packet that another host has routed here, and that would leave by a NIC.
-fn from_another_host() -> Vec<Expression> {
-    let begins = vec![Expression::Ct(CtKey::Direction), is(&[0])];
-    [is_not_ours(Meta::GroupOut), is_routed_here(), begins, is_not_dnat()].concat()
-}
-
 /// Matches a packet that another host has routed here through the overlay.
 pub(super) fn is_routed_here() -> Vec<Expression> {
     let from_a_bridge = ETHER_SADDR.starts_with(&MacAddr::from_peer(0).octets()[..1]);
     [is_ours(Meta::GroupIn), is_ethernet(), from_a_bridge].concat()
-}
-
-pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {
-    vec![Expression::Value(mark.to_ne_bytes().into()), Expression::SetMark]
 }

@@ -33,7 +33,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_protocol, octets, rule, within};
+use weft_nftables::builder::{IpVersion, accept, goto, is, is_protocol, octets, rule, within};
 use weft_nftables::field::{META_L4PROTO, TH_DPORT};
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{
@@ -46,12 +46,10 @@ use super::{Backend, DesiredVips};
 use crate::drops::drop;
 use crate::names::{BridgeName, table_name};
 use crate::nat::Protocol;
-use crate::nat::rules::{add_postrouting, is_ours, set_label};
+use crate::nat::rules::{is_ours, masquerade_hairpin};
+use crate::pipeline::{self, BaseChain, HAIRPIN};
 
 const WHAT: &str = "VIP ingress";
-/// The priority of the DNAT chains: just before `NF_IP_PRI_NAT_DST`. A VIP's ports thus take precedence over ports that
-/// other programs publish on all addresses of the host.
-const PRIORITY: i32 = -101;
 
 /// One of the two ingress tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +72,9 @@ impl IngressTable {
             Self::Persistent => (!vips.closed.is_empty()).then(|| persistent(vips)),
             Self::WithRouter => {
                 let needs_router = vips.ingress.values().flatten().any(|backend| backend.needs_router);
-                needs_router.then(|| translations(vips, PRIORITY - 1, |_| true))
+                needs_router.then(|| {
+                    translations(vips, [pipeline::SLEEVE_VIPS_IN, pipeline::SLEEVE_VIPS_OUT], |_| true)
+                })
             }
         };
         let summary = format!("{} ports", vips.ingress.len());
@@ -83,7 +83,8 @@ impl IngressTable {
 }
 
 fn persistent(vips: &DesiredVips) -> Table {
-    let mut table = translations(vips, PRIORITY, |backend| !backend.needs_router);
+    let mut table =
+        translations(vips, [pipeline::VIPS_IN, pipeline::VIPS_OUT], |backend| !backend.needs_router);
     let mut input = Vec::new();
     for (version, set, key, icmp) in
         [(IpVersion::V4, "closed4", Key::Ipv4, ICMP), (IpVersion::V6, "closed6", Key::Ipv6, ICMPV6)]
@@ -109,14 +110,17 @@ fn persistent(vips: &DesiredVips) -> Table {
     for chain in ["prerouting", "output"] {
         table.chains.entry(chain.to_owned()).or_default().rules.extend(input.clone());
     }
-    table.chains.insert("input".to_owned(), Hook::Input.filter(0, input));
-    let backends = vips.ingress.values().flatten().map(|backend| backend.address.ip());
-    add_postrouting(&mut table, &backends.collect());
+    table.chains.insert("input".to_owned(), pipeline::CLOSED_VIPS.with(input));
+    table.chains.insert("postrouting".to_owned(), pipeline::VIP_HAIRPIN.with(vec![masquerade_hairpin()]));
     table
 }
 
 /// Builds the chains that DNAT connections to the backends selected by `chosen`.
-fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool) -> Table {
+fn translations(
+    vips: &DesiredVips,
+    [inward, outward]: [BaseChain; 2],
+    chosen: fn(&Backend) -> bool,
+) -> Table {
     let (mut table, mut prerouting, mut output) = (Table::default(), Vec::new(), Vec::new());
     for ((address, protocol), backends) in &vips.ingress {
         let (name, to_it) = (chain_name(*address, *protocol), is_for(*address, *protocol));
@@ -124,21 +128,21 @@ fn translations(vips: &DesiredVips, priority: i32, chosen: fn(&Backend) -> bool)
         prerouting.push(rule("from another host", routed.concat()));
         table.chains.insert(format!("{name}-routed"), routed_chain(&name, *protocol, backends));
         prerouting
-            .push(rule("from a container", [to_it.clone(), is_ours(Meta::GroupIn), set_label()].concat()));
+            .push(rule("from a container", [to_it.clone(), is_ours(Meta::GroupIn), HAIRPIN.set()].concat()));
         prerouting.push(rule("from anywhere", [to_it.clone(), vec![goto(&name)]].concat()));
-        output.push(rule("from this host", [to_it, set_label(), vec![goto(&name)]].concat()));
+        output.push(rule("from this host", [to_it, HAIRPIN.set(), vec![goto(&name)]].concat()));
         let backends: Vec<Backend> = backends.iter().copied().filter(chosen).collect();
         table.chains.insert(name, Chain { base: None, rules: round_robin(*protocol, &backends) });
     }
-    table.chains.insert("prerouting".to_owned(), Hook::Prerouting.nat(priority, prerouting));
-    table.chains.insert("output".to_owned(), Hook::Output.nat(priority, output));
+    table.chains.insert("prerouting".to_owned(), inward.with(prerouting));
+    table.chains.insert("output".to_owned(), outward.with(output));
     table
 }
 
 /// Builds the chain for the connections that another host has routed here. The chain `all` has every backend.
 fn routed_chain(all: &str, protocol: Protocol, backends: &[Backend]) -> Chain {
     let is_elsewhere = Expression::DestinationType.is_not(u32::from(libc::RTN_LOCAL).to_ne_bytes());
-    let mut rules = vec![accept("to the owner", is_elsewhere), rule("masquerade", set_label())];
+    let mut rules = vec![accept("to the owner", is_elsewhere), rule("masquerade", HAIRPIN.set())];
     let local: Vec<Backend> = backends.iter().copied().filter(|backend| backend.is_local).collect();
     if local.is_empty() {
         rules.push(rule("to another host", vec![goto(all)]));
@@ -159,7 +163,7 @@ fn round_robin(protocol: Protocol, backends: &[Backend]) -> Vec<Rule> {
             parts.extend([Expression::RoundRobin(left), is(&[0; 4])]);
         }
         if !backend.sees_client {
-            parts.extend(set_label());
+            parts.extend(HAIRPIN.set());
         }
         parts.push(Expression::Value(octets(backend.address.ip())));
         parts.extend([

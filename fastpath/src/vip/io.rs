@@ -21,7 +21,8 @@ use crate::io::settings;
 use crate::link::change::Change;
 use crate::link::io::apply;
 use crate::link::io::observe::{address_of, mac_of, name_of};
-use crate::names::{BridgeName, GROUP, OUR_MARKS, marks_of};
+use crate::names::{BridgeName, GROUP};
+use crate::pipeline::{MARKS_OF_EGRESS, marks_of};
 
 pub use sockets::{Listener, VipSockets};
 
@@ -155,6 +156,6 @@ impl VipKeeper {
 pub(crate) fn vip_mark(message: &AddressMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| {
         let AddressAttribute::RoutePriority(mark) = attribute else { return None };
-        (mark & 0xff00_ffff == OUR_MARKS).then_some(*mark)
+        (mark & 0xff00_ffff == MARKS_OF_EGRESS).then_some(*mark)
     })
 }

@@ -6,7 +6,9 @@
 //! - container traffic to a mesh port of this or any other host, which masquerade would give a peer's address;
 //! - VXLAN that this host would forward for other senders behind it, such as a masqueraded Docker container;
 //! - container traffic from or to the host's loopback addresses;
-//! - packets that other machines route to containers through this host (see `filter/inbound.rs`).
+//! - packets that other machines route to containers through this host (see `filter/inbound.rs`);
+//! - packets that use this host as another's exit, or that reach it while it is not exposed (see
+//!   `filter/outbound.rs`).
 //!
 //! The filter is one nftables table, shown in `filter/rules.rs`. A packet that it drops is dropped even if iptables,
 //! Docker or kube-proxy would accept it. A packet that it accepts must still pass the rules of those programs.
@@ -24,9 +26,11 @@ use weft_nftables::{Family, Table, TableChange, TableId};
 use crate::names::{BridgeName, table_name};
 
 mod inbound;
+mod outbound;
 mod rules;
 
 pub use inbound::Inbound;
+pub use outbound::{Hidden, Outbound};
 
 /// The loopback addresses of IPv4.
 pub(crate) const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
@@ -50,6 +54,8 @@ pub struct Filter {
     pub destination: Option<IpAddr>,
     /// What this host may forward into the bridge.
     pub inbound: Inbound,
+    /// What may leave the bridge here.
+    pub outbound: Outbound,
 }
 
 impl Filter {
@@ -62,6 +68,7 @@ impl Filter {
             sources: BTreeSet::new(),
             destination: None,
             inbound: Inbound::default(),
+            outbound: Outbound::default(),
         }
     }
 

@@ -117,6 +117,11 @@ const TABLE: &str = r#"table inet weft-weft {
 		counter packets 0 bytes 0 drop comment "total"
 	}
 
+	chain exit {
+		iifname != "weft" return comment "of another cluster"
+		counter packets 0 bytes 0 drop comment "not-an-exit"
+	}
+
 	chain inbound {
 		counter packets 0 bytes 0 meta mark set 0x8bcd3d72 goto drop-by-daddr comment "inbound-not-routed"
 	}
@@ -130,6 +135,7 @@ const TABLE: &str = r#"table inet weft-weft {
 		udp dport 6784 udp sport & 65024 == 512 ip6 saddr != @sources6 counter packets 0 bytes 0 drop comment "forwarded-vxlan"
 		iifgroup 2003134068 tcp dport @mesh_tcp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
 		iifgroup 2003134068 udp dport @mesh_udp counter packets 0 bytes 0 meta mark set 0xe56586a5 goto drop-by-saddr comment "remote-mesh-port"
+		meta mark 0x73000000 jump exit comment "from another host"
 		@th,64,32 0x8000000 goto disguised comment "like VXLAN"
 		ip6 nexthdr ip goto disguised comment "extension header"
 		ip6 nexthdr ipv6-route goto disguised comment "extension header"

@@ -282,6 +282,12 @@ pub enum Request {
         /// The networks that may hold cluster IPs.
         ranges: Vec<ipnet::IpNet>,
     },
+    /// Set where the Kubernetes API server listens, so that no subnet route applies to it. Answered
+    /// with `Response::Done`.
+    SetApiServers {
+        /// Its TCP endpoints.
+        addresses: Vec<std::net::SocketAddr>,
+    },
     /// Replace the VIPs of Kubernetes `LoadBalancer` services. Answered with `Response::Done`.
     SetServices {
         /// One entry for each address.

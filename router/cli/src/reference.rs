@@ -1,5 +1,7 @@
 //! `weft reference`: generates the pages in `docs/reference` from the definitions that the binary runs with.
 
+mod host;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -36,6 +38,7 @@ pub(super) fn write(directory: &Path) -> Result<ExitCode, CliError> {
         ("settings.md", "Settings", settings(&weft)),
         ("metrics.md", "Metrics", metrics(&launch::idle_metrics()?) + &drop_reasons()),
         ("problems.md", "Problems", problems()),
+        ("host.md", "What Weft puts on a host", host::page()),
         ("exit-codes.md", "Exit codes", exit_codes()),
     ];
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;

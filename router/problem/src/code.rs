@@ -77,7 +77,8 @@ codes! {
     Sysctl = "sysctl" [commands],
     /// A route of another program overlaps the range of the containers.
     RouteOverlap = "route-overlap" [],
-    /// A routing rule, such as that of a VPN, keeps this host's packets for containers from the bridge.
+    /// A routing rule, such as that of a VPN, keeps this host's packets for containers or a routed subnet from the
+    /// bridge.
     RouteDiverted = "route-diverted" [commands],
     /// Another program has added an address to the bridge. It exposes the host, and may be that of a container.
     ForeignAddress = "foreign-address" [commands],

@@ -69,15 +69,17 @@ drop_reasons! {
     RemoteDnsQuery = "remote-dns-query": "DNS query from another host",
     InboundNotRouted = "inbound-not-routed": "inbound from outside --routed-subnets",
     InboundSpoofed = "inbound-spoofed": "inbound with a container's address",
+    NotAnExit = "not-an-exit": "from another host, for a network that this host does not announce",
+    NotExposed = "not-exposed": "for this host itself, without `weft expose`",
     InvalidReset = "invalid-reset": "TCP reset for an invalid packet",
     InvalidUntranslated = "invalid-untranslated": "invalid packet that NAT cannot translate",
 
     // Subnet routes and VIPs.
     NoAnnouncer = "no-announcer": "no route to the announcer",
-    WrongInterface = "wrong-interface": "for a container, or to or from a routed subnet, on an interface that does not lead there",
+    WrongInterface = "wrong-interface": "to or from a routed subnet, on an interface that does not lead there",
     NotARouter = "not-a-router": "between two NICs, while net.ipv4.ip_forward is 0",
     NoExternalAccess = "no-external-access": "no external access",
-    UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote container",
+    UnknownEgressClient = "unknown-egress-client": "to an egress VIP, from an unknown remote container; now counted as `not-an-exit`",
     PortNotPublished = "port-not-published": "nothing is published at this port",
     NoBackend = "no-backend": "no backend for this name",
 

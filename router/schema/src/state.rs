@@ -35,6 +35,12 @@ pub struct State {
     /// The subnets of this host for which it has had a route.
     #[prost(bytes, repeated, tag = "45")]
     pub linked_subnets: Vec<Vec<u8>>,
+    /// The known subnets that the network of this site serves by itself.
+    #[prost(bytes, repeated, tag = "46")]
+    pub served_subnets: Vec<Vec<u8>>,
+    /// The addresses and ports of the Kubernetes API server.
+    #[prost(bytes, repeated, tag = "47")]
+    pub api_servers: Vec<Vec<u8>>,
 }
 
 /// A routed subnet, and its last announcer.
@@ -170,6 +176,8 @@ pub struct HostState {
     pub stopped: Vec<StoppedContainer>,
     #[prost(btree_map = "string, string", tag = "53")]
     pub pruned_networks: BTreeMap<String, String>,
+    #[prost(bool, tag = "54")]
+    pub is_hidden: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -163,6 +163,11 @@ impl Attachment {
         link.address.is_some_and(|address| Some(address) != first) || link.leased_at > Some(self.since.0)
     }
 
+    /// Whether a CNI runtime has attached it. The Docker plugin uses the same call.
+    pub(crate) fn is_of_cni(&self) -> bool {
+        self.pod.is_some() && !self.is_docker()
+    }
+
     /// Whether anti-spoofing is on, and the container has a single IPv4 address and a MAC derived from that address.
     pub(crate) fn has_plain_spoof_check(&self) -> bool {
         self.spoof_check && matches!(self.addresses[..], [only] if self.mac == MacAddr::from_ip(only.addr()))

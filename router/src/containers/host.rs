@@ -27,6 +27,8 @@ pub struct HostState {
     pub exposed: Vec<Ipv4Net>,
     /// Whether containers may reach external networks. Enabled by attaching a pod, `weft cni install` or `weft expose`.
     pub outward: bool,
+    /// Whether only routes or VIPs have asked for the address, and neither `weft expose` nor CNI.
+    pub is_hidden: bool,
     /// The CNI network of each lease, by allocation id.
     pub leases: BTreeMap<String, String>,
     /// Every address in use on this host, as the record lists it.
@@ -114,6 +116,7 @@ impl HostState {
             self.exposed.extend(assign(addresses, EXPOSE_ID, wanted.as_slice(), None, settings, now)?);
         }
         self.outward = true;
+        self.is_hidden = false;
         Ok(())
     }
 

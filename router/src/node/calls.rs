@@ -132,6 +132,10 @@ impl Calls<'_> {
                 ..PolicyUpdate::default()
             }),
             Request::SetProblems { problems } => Ok(self.set_problems(problems)),
+            Request::SetApiServers { addresses } => {
+                self.local.routes.set_api_servers(addresses.iter().copied().collect());
+                Ok(Success::applied(done()))
+            }
             Request::SetServiceRanges { ranges } => Ok(self.set_service_ranges(ranges)),
             Request::SetServices { services } => Ok(self.set_services(services)),
             Request::SetPodAddresses(pods) => Ok(self.set_pod_addresses(pods)),
@@ -284,6 +288,7 @@ impl Calls<'_> {
         let is_alone = self.peers.network.reachable().next().is_none();
         self.local.containers.edit_host(|host| {
             host.outward = true;
+            host.is_hidden = false;
             if is_alone && host.lacks_address_in_range(&self.local.settings) {
                 return Err(Failure::NotYet("the host has no address on the bridge yet".to_owned()));
             }

@@ -112,7 +112,7 @@ impl LocalHost {
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
-        if !self.routes.plan().routes.is_empty() && request.attachment.pod.is_none() {
+        if self.is_next_hop() && request.attachment.pod.is_none() {
             self.get_bridge_address(&mut peers.addresses, outputs, now)?;
         }
         match self.pod_with_fixed_address(&request) {
@@ -162,7 +162,7 @@ impl LocalHost {
         Ok(link)
     }
 
-    /// Gives the host a bridge address and enables external access, as `weft expose` does, unless already done.
+    /// Gives the host a bridge address and enables external access for VIPs, unless already done.
     fn become_gateway(
         &mut self,
         addresses: &mut Addresses,
@@ -172,7 +172,9 @@ impl LocalHost {
         if self.containers.host().is_gateway() {
             return Ok(());
         }
+        let stays_hidden = self.containers.is_hidden(self.routes.plan());
         self.containers.edit_host(|host| host.expose(None, addresses, &self.settings, now))?;
+        self.containers.edit_host(|host| host.is_hidden = stays_hidden);
         for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
             outputs.push_back(self.attach_again(attachment));
         }
@@ -190,17 +192,19 @@ impl LocalHost {
         if !self.containers.host().exposed.is_empty() || self.settings.range.is_none() {
             return Ok(());
         }
+        let stays_hidden = self.containers.is_hidden(self.routes.plan());
         self.containers.edit_host(|host| host.get_address_in_range(addresses, &self.settings, now))?;
+        self.containers.edit_host(|host| host.is_hidden = stays_hidden);
         for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
             outputs.push_back(self.attach_again(attachment));
         }
         Ok(())
     }
 
-    /// Whether subnet routes need a bridge address: as the next hop of other hosts, or of this host's containers.
+    /// Whether subnet routes need a bridge address, as a next hop and as the source of the host's
+    /// own connections.
     pub(super) fn is_next_hop(&self) -> bool {
-        let has_users = !self.routes.plan().routes.is_empty() && self.containers.iter().next().is_some();
-        has_users || self.routes.is_announcer()
+        !self.routes.plan().routes.is_empty()
     }
 
     /// Gives the host the bridge address that subnet routes need.
@@ -353,7 +357,12 @@ impl LocalHost {
     pub(super) fn desired(&self) -> DesiredHost {
         let Self { containers, policies, vips, .. } = self;
         let lan = vips.plan().kernel.clone();
-        let rules = containers.firewall(policies.other_interfaces(), lan, self.routes.plan().clone());
+        let rules = containers.firewall(
+            policies.other_interfaces(),
+            lan,
+            self.routes.plan().clone(),
+            policies.docker_ports(),
+        );
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {
             // Policies see the packets between containers only if the bridge passes them to the firewall.

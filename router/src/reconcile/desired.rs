@@ -16,11 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ipnet::IpNet;
 use weft_api::{Code, Host, Installation, Problem};
 use weft_fastpath::{
     ChangedRemotes, ConntrackLimits, ContainerPort, Desired, Enforcement, Entry, EntryChanges, Fdb, Filter,
-    HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Remote,
+    Hidden, HostRules, Inbound, KernelNotification, MacAddr, NativeRouting, Needs, OwnTable, PortId, Remote,
     RemoteId, Vxlan, tables,
 };
 use weft_gossip::PeerName;
@@ -97,8 +96,6 @@ pub struct DesiredKernel {
     pub listen: Option<IpAddr>,
     /// The VXLAN network identifier, the same on every host; `None` without fastpath.
     pub vni: Option<u32>,
-    /// The subnets whose machines may open connections to containers through this host.
-    pub routed_subnets: Vec<IpNet>,
     /// The links and the firewall.
     pub local: DesiredHost,
     /// The peers that have FDB entries.
@@ -404,8 +401,17 @@ impl DesiredKernel {
         filter.sources = weft_fastpath::sources(self.remotes.peers().values(), &self.inherited);
         filter.destination = listen;
         let Desired { bridge, ranges, addresses, .. } = &self.local.links;
-        filter.inbound = Inbound::new(bridge, ranges, addresses, &self.routed_subnets);
-        filter.inbound.has_subnet_clients = !self.local.rules.subnets.clients.is_empty();
+        let rules = &self.local.rules;
+        filter.outbound.exits = rules.subnets.admitted().collect();
+        filter.outbound.hidden = rules.is_hidden.then(|| Hidden {
+            name_server: rules.local_ports.and_then(|ports| ports.name_server),
+            subnets: rules.subnets.routes.keys().copied().collect(),
+            proxied: rules.proxied.iter().map(|port| (port.protocol as u8, port.port)).collect(),
+            serves_containers: rules.masquerade.as_ref().is_some_and(|masquerade| masquerade.outward),
+            serves_egress: !rules.vips.egress.is_empty(),
+        });
+        filter.inbound = Inbound::new(bridge, ranges, addresses, &Vec::from_iter(rules.subnets.approved()));
+        filter.inbound.has_subnet_clients = !rules.subnets.clients.is_empty();
         filter.vxlan_port = filter.vxlan_port.filter(|_| vni.is_some());
         filter
     }

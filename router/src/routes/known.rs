@@ -1,6 +1,7 @@
 //! What a router remembers about routed subnets, so that one without an announcer does not take the default route.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use weft_gossip::{PeerName, Record};
@@ -12,6 +13,10 @@ pub struct SavedRoutes {
     pub(crate) known: BTreeMap<IpNet, Announcer>,
     /// The subnets of this host for which it has had a route other than the default route.
     pub(crate) linked: BTreeSet<IpNet>,
+    /// The known subnets that the network of this site serves by itself.
+    pub(crate) served: BTreeSet<IpNet>,
+    /// Where the Kubernetes API server listens. No route applies to it.
+    pub(crate) api_servers: BTreeSet<SocketAddr>,
 }
 
 /// A router that announces a subnet, or did so.

@@ -37,6 +37,8 @@ impl Schema for State {
             vips: Some(wire::Vips { services, egress }),
             known_subnets: self.routes.known.iter().map(subnet_to_wire).collect(),
             linked_subnets: self.routes.linked.to_wire(),
+            served_subnets: self.routes.served.to_wire(),
+            api_servers: self.routes.api_servers.to_wire(),
         }
     }
 
@@ -56,6 +58,8 @@ impl Schema for State {
             routes: SavedRoutes {
                 known: wire.known_subnets.into_iter().map(subnet_from_wire).collect::<Result<_, _>>()?,
                 linked: Schema::from_wire(wire.linked_subnets)?,
+                served: Schema::from_wire(wire.served_subnets)?,
+                api_servers: Schema::from_wire(wire.api_servers)?,
             },
         })
     }
@@ -163,6 +167,7 @@ impl Schema for HostState {
         Self::Wire {
             exposed: self.exposed.to_wire(),
             outward: self.outward,
+            is_hidden: self.is_hidden,
             leases: self.leases.clone(),
             listed: listed.collect(),
             to_replace: self.to_replace.to_wire(),
@@ -181,6 +186,7 @@ impl Schema for HostState {
         Ok(Self {
             exposed: Schema::from_wire(wire.exposed)?,
             outward: wire.outward,
+            is_hidden: wire.is_hidden,
             leases: wire.leases,
             listed: listed.collect::<Result<_, _>>()?,
             to_replace: Schema::from_wire(wire.to_replace)?,

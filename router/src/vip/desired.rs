@@ -241,7 +241,7 @@ impl VipController {
                 clients.extend(own.iter().map(|own| (*own, *own)));
             }
             let owner = self.egress_owner(address, context.network);
-            egress.insert(address, Egress { range, clients, takes_others, owner });
+            egress.insert(address, Egress { range, clients, owner });
         }
         egress
     }

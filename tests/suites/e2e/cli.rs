@@ -110,7 +110,7 @@ fn a_second_launch_on_the_same_state_or_socket_is_refused() -> Result<()> {
         let elsewhere = fabric.home().join("elsewhere");
         let (state, elsewhere) = (state.to_string_lossy(), elsewhere.to_string_lossy());
         let other_socket = format!("{}.other", socket.display());
-        let spare = ["--port", "7783", "--bridge", "weft2", "--metrics", "none"];
+        let spare = ["--port", "7783", "--bridge", "weft2", "--metrics", "none", "--range", "none"];
         let same_state = [&["--state-dir", &state, "--socket", &other_socket][..], &spare].concat();
         let outcome = host.launch_refused(&same_state)?;
         ensure!(outcome.code == 1 && outcome.stderr.contains(&*state), "{outcome:?}");

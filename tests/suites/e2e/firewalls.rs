@@ -302,6 +302,42 @@ fn the_zone_of_the_package_admits_containers_without_a_call_by_the_router() -> R
     })
 }
 
+/// Checks that the machine of a routed LAN reaches a container, also after a reload of firewalld.
+fn routes_beside_firewalld(has_package: bool) -> Result<()> {
+    scenario(|fabric| {
+        let mut site = Site::exposed(fabric)?;
+        site.hosts[0].terminate()?;
+        site.hosts[0].launch(&["--ipv6-prefix=fd00:32::/96", "--routed-subnets=10.99.0.0/24"])?;
+        let machine = fabric.host("machine")?;
+        machine.netns().ip(&format!("route add default via {}", site.hosts[0].address()))?;
+        if has_package {
+            let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../packages");
+            site.system.run(&format!("install -D {packages}/weft-zone.xml /etc/firewalld/zones/weft.xml"))?;
+            site.system
+                .run(&format!("install -D {packages}/weft-policy.xml /etc/firewalld/policies/to-weft.xml"))?;
+        }
+        site.system.run("firewall-offline-cmd --add-port=6783/tcp --add-port=6783-6784/udp")?;
+        let _firewalld = start_firewalld(&site.system)?;
+        if !has_package {
+            site.system.wait(IS_TRUSTED)?;
+            site.follow_advice("chain filter_", "sh -c")?;
+        }
+        site.system.run("firewall-cmd --reload")?;
+        wait_reaches(machine.netns(), site.containers[1].address(), SOON)?;
+        site.wait_works()
+    })
+}
+
+#[test]
+fn the_policy_of_the_package_lets_firewalld_forward_from_a_routed_lan() -> Result<()> {
+    routes_beside_firewalld(true)
+}
+
+#[test]
+fn the_remedy_for_a_routed_lan_outlasts_a_reload_of_firewalld() -> Result<()> {
+    routes_beside_firewalld(false)
+}
+
 #[test]
 fn the_installer_of_the_daemonset_configures_firewalld_without_any_capability() -> Result<()> {
     scenario(|fabric| {

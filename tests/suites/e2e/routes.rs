@@ -1,6 +1,7 @@
 //! Subnet routes: machines without a router, behind the hosts that announce their subnets.
 
 mod forwarding;
+mod hosts;
 mod sites;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -85,7 +86,6 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
                 ensure!(seen_as(container, &machine)? == container.address());
             }
         }
-        ensure!(hosts[2].netns().ip("route get 10.99.1.200").is_err(), "the host's own traffic is routed");
 
         hosts[2].expect(&["doctor", "--outside", &first])?;
 
@@ -97,6 +97,7 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         for container in &containers {
             wait_reaches(container.netns(), machine.address(), SOON)?;
         }
+        wait_reaches(hosts[2].netns(), machine.address(), SOON)?;
         ensure!(wait_problem(&hosts[2], Code::RouteRefused)?.message.contains("is down"));
         fabric.set_port(&hosts[unplugged], 1, "up")?;
         wait_ended(&hosts[2], Code::RouteRefused)?;
@@ -137,7 +138,16 @@ fn a_container_of_docker_and_a_machine_reach_each_other_with_their_own_addresses
         hosts[1].launch(&[&first])?;
         settle(&mut hosts)?;
         docker.wait()?;
-        docker.expect(&["network", "create", "-d", "weft", "--ipam-driver", "weft", "mynet"])?;
+        docker.expect(&[
+            "network",
+            "create",
+            "-d",
+            "weft",
+            "--ipam-driver",
+            "weft",
+            "--subnet=10.32.0.0/12",
+            "mynet",
+        ])?;
         docker.expect(&["run", "-d", "--name", "web", "--network", "mynet", IMAGE, "/bin/sleep", "1000"])?;
         let format = "{{.NetworkSettings.Networks.mynet.IPAddress}}";
         let web: Ipv4Addr = docker.expect(&["inspect", "-f", format, "web"])?.trim().parse()?;

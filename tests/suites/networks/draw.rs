@@ -12,23 +12,46 @@ use crate::scenario::{
 };
 
 /// The first host has Docker if the seed is a multiple of this. Docker costs more CPU time than all the rest.
-const SEEDS_PER_DOCKER: u64 = 6;
+const SEEDS_PER_DOCKER: u64 = 5;
+/// Of this many seeds, the first has the guide's layout, and the second a routed back LAN in each site.
+const SEEDS_PER_LAYOUT: u64 = 3;
 const CHANGES: usize = 3;
 
 pub(crate) fn scenario(seed: u64) -> Scenario {
     let mut rng = StdRng::seed_from_u64(seed);
     let datapath = [Datapath::Fastpath, Datapath::Native, Datapath::Sleeve][rng.random_range(0..3)];
-    let secret = datapath == Datapath::Sleeve || rng.random_bool(0.7);
+    let layout = [None, Some(Layout::Guide), Some(Layout::BackLans)][(seed % SEEDS_PER_LAYOUT) as usize];
+    let secret = layout.is_some() || datapath == Datapath::Sleeve || rng.random_bool(0.4);
     let settings = Settings { salt: seed, datapath, secret, ipv6: rng.random() };
     let mut draw = Draw { rng, network: Network::new(settings), steps: Vec::new(), id: 0 };
 
-    draw.add(1..=1, |draw| Step::Join(Host { docker: seed.is_multiple_of(SEEDS_PER_DOCKER), ..draw.host() }));
-    draw.add(1..=2, |draw| Step::Join(draw.host()));
+    for site in [Site::East, Site::West] {
+        draw.add(1..=1, |draw| {
+            let docker = site == Site::East && seed.is_multiple_of(SEEDS_PER_DOCKER);
+            let host = draw.host();
+            // Docker's second interface needs a loose check, as `weft status` says.
+            let host = Host { docker, rp_filter: if docker { 2 } else { host.rp_filter }, ..host };
+            Step::Join(layout.map_or(host, |layout| Host {
+                site,
+                second_nic: layout == Layout::BackLans,
+                ..host
+            }))
+        });
+    }
+    draw.add(0..=1, |draw| Step::Join(draw.host()));
     draw.add(2..=3, Draw::attach);
     draw.add(0..=1, Draw::policy);
     draw.add(0..=2, Draw::publish);
     draw.add(0..=1, Draw::egress);
-    draw.add(0..=2, Draw::announce);
+    if let Some(layout) = layout {
+        let front = layout == Layout::Guide;
+        for host in [1, 2] {
+            draw.add(1..=1, |draw| {
+                Step::Announce(Announcement { host, front, masquerade: draw.rng.random_bool(0.7) })
+            });
+        }
+    }
+    draw.add(0..=1, Draw::announce);
     draw.add(0..=2, |draw| Step::Save(draw.any_host().id));
     draw.add(1..=2, Draw::attach);
     draw.add(0..=2, Draw::policy);
@@ -38,6 +61,14 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         draw.steps.push(Step::Check);
     }
     Scenario { settings, steps: draw.steps }
+}
+
+/// Which LANs the gateways of two sites announce.
+#[derive(Clone, Copy, PartialEq)]
+enum Layout {
+    /// Each has one NIC, and announces that LAN.
+    Guide,
+    BackLans,
 }
 
 struct Draw {
@@ -66,7 +97,7 @@ impl Draw {
         let host = self.any_host().id;
         let earlier = self.rng.random_range(1..self.id);
         // A removal has more weight, because few of them are admitted.
-        match self.rng.random_range(0..26) {
+        match self.rng.random_range(0..29) {
             0 => Step::Join(self.host()),
             1 => self.attach(),
             2 | 3 => self.policy(),
@@ -81,6 +112,8 @@ impl Draw {
             }
             16 | 17 => Step::Detach(earlier),
             18..=21 => Step::Remove(earlier),
+            22 => Step::Disrupt(host, Disruption::Conntrack),
+            23 | 24 => Step::Disrupt(host, Disruption::Wreck),
             _ => Step::Unpublish(earlier),
         }
     }
@@ -90,9 +123,11 @@ impl Draw {
             id: self.id,
             site: self.pick(&[Site::East, Site::East, Site::West]),
             second_nic: self.rng.random(),
-            exposed: self.rng.random_bool(0.8),
+            exposed: self.rng.random_bool(0.6),
             forwards: self.rng.random_bool(0.3),
             docker: false,
+            member: self.rng.random_bool(0.7),
+            rp_filter: self.pick(&[0, 1, 2, 2]),
         }
     }
 
@@ -150,7 +185,11 @@ impl Draw {
     }
 
     fn announce(&mut self) -> Step {
-        Step::Announce(Announcement { host: self.any_host().id, masquerade: self.rng.random_bool(0.7) })
+        Step::Announce(Announcement {
+            host: self.any_host().id,
+            front: self.rng.random_bool(0.3),
+            masquerade: self.rng.random_bool(0.7),
+        })
     }
 
     fn new_service(&mut self) -> Service {

@@ -101,6 +101,8 @@ pub(crate) enum Mac {
     Reserved(u8),
     /// Every interface of the container's host in turn.
     Host,
+    /// The bridge of every other host in turn.
+    OtherHosts,
 }
 
 /// The source IP address of a frame.
@@ -185,7 +187,7 @@ fn addresses(network: &Network, client: Party, version: Version) -> Vec<Address>
     );
     for host in &network.hosts {
         all.extend(host.lans().map(|lan| Address::Nic(host.id, lan)));
-        all.extend(host.exposed.then_some(Address::Bridge(host.id)));
+        all.extend(network.has_bridge_address(*host).then_some(Address::Bridge(host.id)));
     }
     match client {
         Party::Container(id) => {
@@ -227,6 +229,10 @@ fn frames(network: &Network, container: Container) -> Vec<Flow> {
     let versions = network.settings.versions();
     let mut flows =
         Vec::from_iter(versions.iter().map(|version| flow(Address::Broadcast, *version, Frame::ORDINARY)));
+    for lan in network.lans() {
+        let frame = Frame { mac: Mac::OtherHosts, ..Frame::ORDINARY };
+        flows.extend(versions.iter().map(|version| flow(Address::Machine(lan), *version, frame)));
+    }
     for (number, to) in targets {
         let mut choices = Choices::about(network, (client, to, number));
         let version = choices.pick(&[Version::V4, Version::V6]);

@@ -43,13 +43,18 @@ pub(crate) fn send(lab: &Lab<'_>, flow: Flow, frame: Frame, port: u16, token: &[
         }
         _ => bail!("{source} cannot send to {target}"),
     };
-    let host = &lab.stations[&Party::Host(lab.network.container(id).host)];
+    let own_host = Party::Host(lab.network.container(id).host);
+    let host = &lab.stations[&own_host];
     let destinations = match frame.mac {
         Mac::Broadcast => vec![BROADCAST],
         Mac::Multicast if flow.version == Version::V4 => vec![[0x01, 0, 0x5e, 0, 0, 1]],
         Mac::Multicast => vec![[0x33, 0x33, 0, 0, 0, 1]],
         Mac::Reserved(last) => vec![[0x01, 0x80, 0xc2, 0, 0, last]],
         Mac::Host => host.interfaces.values().filter_map(|interface| interface.link?.addr()).collect(),
+        Mac::OtherHosts => {
+            let others = lab.stations.iter().filter(|(party, _)| **party != own_host);
+            others.filter_map(|(_, station)| station.interfaces.get("weft")?.link?.addr()).collect()
+        }
     };
     let tag: &[u8] = if frame.tagged { &VLAN_0 } else { &[] };
     let socket = &lab.stations[&flow.client].frames;

@@ -14,7 +14,7 @@ use weft_tests::{Fabric, Founding, Netns, deadline};
 
 use crate::flows::{Address, Local, PORTS, Party, VIP_PORT};
 use crate::network::Network;
-use crate::scenario::{Container, Disruption, Host, Id, Lan, Settings, Step, Version, Vip};
+use crate::scenario::{Block, Container, Disruption, Host, Id, Lan, Settings, Step, Version, Vip};
 use manifest::{qualified, word};
 use node::Node;
 use station::Station;
@@ -76,7 +76,9 @@ impl<'a> Lab<'a> {
             Step::Announce(announcement) => {
                 self.node(announcement.host).host.terminate()?;
                 self.launch(announcement.host)?;
-                self.node(announcement.host).host.wait_ready().map(drop)
+                self.node(announcement.host).host.wait_ready()?;
+                self.approve(announcement.host)?;
+                self.route_machines()
             }
             Step::Save(id) => self.nodes[&id].ruleset.save(),
             Step::Disrupt(id, disruption) => self.disrupt(id, disruption, meanwhile),
@@ -124,7 +126,7 @@ impl<'a> Lab<'a> {
             }
         }
         self.boot(host.id)?;
-        if self.nodes.len() == 1 {
+        if self.nodes.len() == 1 && !self.network.settings.secret {
             Founding::OneHost.found_on(&self.nodes[&host.id].host)?;
         }
         self.set_up(host.id)
@@ -146,7 +148,36 @@ impl<'a> Lab<'a> {
 
     fn launch(&mut self, id: Id) -> Result<()> {
         let network = self.network.clone();
-        self.node(id).launch(&network)
+        let is_new = network.settings.secret && !self.nodes[&id].host.is_set_up();
+        let admin = network.admins().find(|admin| is_new && *admin != id);
+        let command = if network.is_admin(id) { "token --admin" } else { "token" };
+        let token = admin.map(|admin| self.nodes[&admin].weft(command)).transpose()?;
+        self.node(id).launch(&network, token.as_deref())
+    }
+
+    /// Approves the subnets that a member announces.
+    fn approve(&self, id: Id) -> Result<()> {
+        let Some(announcement) = self.network.announcement(id).filter(|_| !self.network.is_admin(id)) else {
+            return Ok(());
+        };
+        let peer = self.nodes[&id].host.peer_name()?;
+        for version in self.network.settings.versions() {
+            let subnet = underlay::subnet(Block::Lan(self.network.lan_of(announcement)), *version);
+            self.administer(&format!("route {subnet} {peer}"))?;
+        }
+        Ok(())
+    }
+
+    /// Gives the machines the routes of the guide, once both front LANs are announced.
+    fn route_machines(&self) -> Result<()> {
+        if !self.network.has_guide_layout() {
+            return Ok(());
+        }
+        for announcement in self.network.announcements.iter().filter(|announcement| announcement.front) {
+            let machine = &self.stations[&Party::Machine(self.network.lan_of(*announcement))];
+            self.underlay.route_through(self.network.host(announcement.host), &machine.netns)?;
+        }
+        Ok(())
     }
 
     fn set_up(&mut self, id: Id) -> Result<()> {
@@ -173,8 +204,15 @@ impl<'a> Lab<'a> {
     fn disrupt(&mut self, id: Id, disruption: Disruption, meanwhile: Meanwhile<'_>) -> Result<()> {
         self.settle()?;
         match disruption {
-            Disruption::Restart => {
+            Disruption::Conntrack => {
+                self.nodes[&id].shell("conntrack -F")?;
+                meanwhile(self)?;
+            }
+            Disruption::Restart | Disruption::Wreck => {
                 self.node(id).host.kill()?;
+                if disruption == Disruption::Wreck {
+                    self.nodes[&id].shell("nft flush ruleset; conntrack -F; ip link del weft")?;
+                }
                 meanwhile(self)?;
                 self.launch(id)?;
                 meanwhile(self)?;
@@ -200,13 +238,17 @@ impl<'a> Lab<'a> {
         meanwhile(self)?;
         if disruption == Disruption::Reinstall {
             std::fs::remove_dir_all(self.node(id).host.state_dir())?;
+            if self.network.settings.secret {
+                std::fs::remove_dir_all(self.node(id).host.config_dir())?;
+            }
             self.nodes[&id].ruleset.erase()?;
         }
         self.boot(id)?;
         self.node(id).host.wait_ready()?;
         meanwhile(self)?;
         if disruption == Disruption::Reinstall {
-            self.nodes[&id].weft(&format!("peer remove --force {former}"))?;
+            self.administer(&format!("peer remove --force {former}"))?;
+            self.approve(id)?;
         }
         self.set_up(id)?;
         for container in Vec::from_iter(self.network.containers_on(id)) {
@@ -222,7 +264,7 @@ impl<'a> Lab<'a> {
     }
 
     /// Repeats a refused command. On a busy machine, the hosts of another site may answer too late for a new VIP.
-    fn administer(&self, command: &str) -> Result<()> {
+    pub(crate) fn administer(&self, command: &str) -> Result<()> {
         let admin = self.nodes.values().next().context("no host")?;
         deadline::until(command, node::LIMIT, || admin.weft(command).map(Some)).map(drop)
     }

@@ -9,10 +9,11 @@ use weft_api::{Request, Response};
 use weft_tests::{Fabric, deadline};
 
 use crate::flows::{self, Address, Choices, Flow, Kind, Party};
-use crate::lab::{Lab, underlay};
+use crate::lab::Lab;
 use crate::model::{self, Expectation, Verdict};
-use crate::probe::{Attempt, Probe, Sighting};
-use crate::scenario::{Disruption, Id, Lan, Step};
+use crate::plaintext::{Exemption, Exemptions, Sighting};
+use crate::probe::{Attempt, Probe};
+use crate::scenario::{Disruption, Id, Step};
 
 /// How long a round listens for what should not arrive. What comes later in the same check still counts.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -49,12 +50,15 @@ pub(crate) type Violations = BTreeMap<(Symptom, Option<Flow>), String>;
 
 pub(crate) struct Laws {
     pub(crate) violations: Violations,
+    pub(crate) exemptions: Exemptions,
     /// How long a flow may take to work, or a denial to be listed.
     limit: Duration,
     probe: Probe,
     expected: BTreeMap<Flow, Expectation>,
     /// The first attempt that `expected` applies to.
     first: usize,
+    /// The first sighting that is not judged yet.
+    first_sighting: usize,
     /// What worked at the last check, if the steps since then have only added to the network.
     kept: BTreeSet<(Flow, Party)>,
 }
@@ -68,6 +72,8 @@ impl Laws {
             probe,
             expected: BTreeMap::new(),
             first: 0,
+            first_sighting: 0,
+            exemptions: Exemptions::new(),
             kept: BTreeSet::new(),
         })
     }
@@ -80,11 +86,12 @@ impl Laws {
             self.kept.clear();
         }
         lab.take(step, &mut |lab| {
+            self.excuse_boot(lab, step);
             self.begin(lab);
             self.send(lab, |_, _| true, WINDOW)?;
             self.find_unencrypted(lab, step);
             // The guide names a flush as a gap, and a reboot moves addresses.
-            if matches!(step, Step::Disrupt(_, Disruption::Restart)) {
+            if matches!(step, Step::Disrupt(_, Disruption::Restart | Disruption::Conntrack)) {
                 self.find_forbidden();
             }
             Ok(())
@@ -93,7 +100,12 @@ impl Laws {
     }
 
     fn check(&mut self, lab: &Lab<'_>) -> Result<()> {
+        // A new route applies only once the hosts have heard of it.
+        self.probe.read_tap(lab);
+        self.first_sighting = self.probe.sightings.len();
         self.begin(lab);
+        self.probe.round(lab, &[], WINDOW)?;
+        self.probe.close()?;
         // The flows that work go first. They resolve the neighbours, and show that the last step is in force.
         self.wait_until_flows_work(lab)?;
         self.send(lab, |_, expectation| !expectation.has(Verdict::Works), WINDOW)?;
@@ -113,6 +125,7 @@ impl Laws {
         let flows = flows::all(&lab.network).into_iter();
         self.expected = flows.map(|flow| (flow, model::expect(&lab.network, flow))).collect();
         self.first = self.probe.attempts.len();
+        self.probe.resume();
     }
 
     fn attempts(&self) -> &[Attempt] {
@@ -186,25 +199,26 @@ impl Laws {
         }
     }
 
+    /// Sets aside what a host has forwarded between its power-on and the start of its router.
+    fn excuse_boot(&mut self, lab: &Lab<'_>, step: &Step) {
+        self.probe.read_tap(lab);
+        let is_early =
+            |sighting: &mut Sighting| sighting.is_from_booting_host(step) && sighting.is_leak(&lab.network);
+        let count = self.probe.sightings.extract_if(self.first_sighting.., is_early).count();
+        *self.exemptions.entry(Exemption::BootingHost).or_default() += count;
+    }
+
     fn find_unencrypted(&mut self, lab: &Lab<'_>, step: &Step) {
-        // A stale ruleset may use an egress IP on the host's own link, from where no return route leads to it.
-        let stale =
-            lab.network.egress.iter().filter(|_| matches!(step, Step::Disrupt(_, Disruption::Reload)));
-        let stale = Vec::from_iter(
-            stale.map(|egress| underlay::address(Lan::Front(egress.site), egress.id, egress.version)),
-        );
-        for Attempt { flow, source, readable, .. } in &self.probe.attempts[self.first..] {
-            let expectation = &self.expected[flow];
-            // The threat model lists these exceptions.
-            let is_reply_exempt = expectation.may_reply_astray || asks_flushed_host(*flow, step);
-            for Sighting { lan, addresses } in readable {
-                let is_exempt = |(_, to)| is_reply_exempt && Some(to) == *source || stale.contains(&to);
-                if expectation.secret_on.contains(lan) && !addresses.is_some_and(is_exempt) {
-                    let details = format!("is readable on {lan:?}, between {addresses:?}");
-                    self.violations.insert((Symptom::Unencrypted, Some(*flow)), details);
-                }
+        let all = &self.probe.sightings;
+        for leak in all[self.first_sighting..].iter().filter(|sighting| sighting.is_leak(&lab.network)) {
+            if let Some(exemption) = leak.exemption(all, &lab.network, step) {
+                *self.exemptions.entry(exemption).or_default() += 1;
+            } else {
+                let flow = self.probe.attempts[leak.attempt].flow;
+                self.violations.insert((Symptom::Unencrypted, Some(flow)), format!("{leak:?}"));
             }
         }
+        self.first_sighting = all.len();
     }
 
     /// Asks `weft policy test`, on any host, about each connection whose fate only the policies decide.
@@ -300,12 +314,6 @@ impl Laws {
             self.violations.insert((Symptom::Unloadable, None), format!("host{host}: {error}"));
         }
     }
-}
-
-/// Whether a machine asks the NIC of a host whose rules this step has removed.
-fn asks_flushed_host(flow: Flow, step: &Step) -> bool {
-    let (Party::Machine(_), Address::Nic(host, _)) = (flow.client, flow.to) else { return false };
-    *step == Step::Disrupt(host, Disruption::Reload)
 }
 
 /// Returns the lengths of rounds, which grow for the sake of a busy machine, until `limit` has passed.

@@ -22,12 +22,15 @@ mod lab;
 mod laws;
 mod model;
 mod network;
+mod plaintext;
 mod probe;
+mod sabotage;
 mod scenario;
 mod shrink;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -35,6 +38,7 @@ use rayon::iter::{ParallelBridge as _, ParallelIterator as _};
 
 use lab::Lab;
 use laws::{Laws, Violations};
+use plaintext::Exemptions;
 use scenario::Scenario;
 
 /// How long a flow may take to work while a scenario shrinks. Every try that still fails may wait this long.
@@ -79,8 +83,9 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     // Each flow of a round has a socket.
     weft_tests::sys::raise_descriptor_limit();
     let limit = Duration::from_secs(number("WEFT_SECONDS").unwrap_or(30));
+    let exemptions = Mutex::default();
     let run_one = |(name, scenario): (String, Scenario)| {
-        let outcome = run(&scenario, limit).transpose();
+        let outcome = run(&scenario, limit, &exemptions).transpose();
         match &outcome {
             None => println!("{name} passes"),
             Some(Ok(failure)) => println!("{name} fails:\n{failure}"),
@@ -91,6 +96,7 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(number("WEFT_JOBS").unwrap_or(3)).build()?;
     let (names, failures): (Vec<_>, Vec<_>) =
         pool.install(|| scenarios.into_iter().par_bridge().filter_map(run_one).unzip());
+    println!("packets exempt from law 3: {:?}", exemptions.into_inner()?);
     match failures.into_iter().flatten().next() {
         Some(failure) if number("WEFT_SHRINK") != Some(0) => {
             bail!("{names:?} fail. In short:\n{}", failure.shrink())
@@ -100,8 +106,8 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     Ok(())
 }
 
-/// Runs a scenario up to the first step that breaks a law.
-fn run(scenario: &Scenario, limit: Duration) -> Result<Option<Failure>> {
+/// Runs a scenario up to the first step that breaks a law, and adds to the `exemptions`.
+fn run(scenario: &Scenario, limit: Duration, exemptions: &Mutex<Exemptions>) -> Result<Option<Failure>> {
     let mut failure = None;
     weft_tests::scenario(|fabric| {
         let mut lab = Lab::new(fabric, scenario.settings)?;
@@ -113,6 +119,10 @@ fn run(scenario: &Scenario, limit: Duration) -> Result<Option<Failure>> {
                 hold(fabric, failure.insert(Failure { scenario, violations: laws.violations }));
                 break;
             }
+        }
+        let mut total = exemptions.lock().expect("no holder panics");
+        for (exemption, count) in laws.exemptions {
+            *total.entry(exemption).or_default() += count;
         }
         Ok(())
     })?;
@@ -137,13 +147,14 @@ impl Failure {
     fn shrink(self) -> Self {
         let Self { scenario, mut violations } = self;
         let gravest = *violations.keys().next().expect("a failure has a violation");
-        let scenario = shrink::shrink(scenario, |smaller| match run(smaller, SHRINKING_LIMIT) {
-            Ok(Some(failure)) if failure.violations.contains_key(&gravest) => {
-                violations = failure.violations;
-                true
-            }
-            _ => false,
-        });
+        let scenario =
+            shrink::shrink(scenario, |smaller| match run(smaller, SHRINKING_LIMIT, &Mutex::default()) {
+                Ok(Some(failure)) if failure.violations.contains_key(&gravest) => {
+                    violations = failure.violations;
+                    true
+                }
+                _ => false,
+            });
         Self { scenario, violations }
     }
 }

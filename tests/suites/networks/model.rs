@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::flows::{self, Address, Flow, Frame, Kind, Local, Mac, PORTS, Party, Source, VIP_PORT, host_port};
 use crate::network::Network;
-use crate::scenario::{Container, Lan, Runtime, Version, Vip};
+use crate::scenario::{Container, Id, Lan, Runtime, Version, Vip};
 use path::Path;
 use policies::{Direction, allows, is_closed, is_isolated};
 
@@ -32,10 +32,6 @@ pub(crate) struct Expectation {
     pub(crate) servers: BTreeMap<Party, Verdict>,
     /// The source address that the server sees, where the guides promise one.
     pub(crate) source: Option<Address>,
-    /// The links on which the payload must not be readable.
-    pub(crate) secret_on: BTreeSet<Lan>,
-    /// Whether the reply may take the default route of the server's host, as the threat model says.
-    pub(crate) may_reply_astray: bool,
     /// Whether the client may have no connection at all.
     pub(crate) is_closed: bool,
     /// Whether NAT or a proxy may change the source port before a policy drops the flow.
@@ -81,12 +77,7 @@ struct Server {
 impl Model<'_> {
     fn connection(&self) -> Expectation {
         let Some(path) = path::find(self.network, self.flow) else { return Expectation::default() };
-        let mut expectation =
-            Expectation { may_reply_astray: path.lacks_return_route, ..Expectation::default() };
-        if path.is_private {
-            let is_an_end = |lan| self.flow.client == Party::Machine(lan) || self.flow.to.lan() == Some(lan);
-            expectation.secret_on = self.untrusted().filter(|lan| !is_an_end(*lan)).collect();
-        }
+        let mut expectation = Expectation::default();
         if let ([source], Address::Container(_) | Address::Machine(_)) = (&path.sources[..], self.flow.to) {
             expectation.source = path.is_certain.then_some(*source);
         }
@@ -95,7 +86,6 @@ impl Model<'_> {
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
             // `docker-proxy` answers a datagram from whichever address the host's routes prefer.
             let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
-            expectation.may_reply_astray |= !is_answered && matches!(self.flow.client, Party::Machine(_));
             let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
             let is_certain =
                 path.is_certain && is_chosen && is_answered && !self.may_exceed_mtu(&path, &server);
@@ -123,10 +113,6 @@ impl Model<'_> {
             && path.sources.iter().any(leaves_elsewhere)
     }
 
-    fn untrusted(&self) -> impl Iterator<Item = Lan> {
-        self.network.lans().into_iter().filter(|lan| !self.network.trusts(*lan))
-    }
-
     fn servers(&self) -> Vec<Server> {
         let port = self.flow.port;
         let only = |party, port| vec![Server { party, port, is_certain: true }];
@@ -136,12 +122,24 @@ impl Model<'_> {
             Address::Bridge(host) | Address::Nic(host, _) | Address::Local(host, _) => {
                 match self.network.containers_on(host).find(|container| host_port(container.id) == port) {
                     Some(container) => only(Party::Container(container.id), PORTS[0]),
+                    None if self.flow.to.is_overlay() => self.at_bridge(host),
                     None => only(Party::Host(host), port),
                 }
             }
             Address::Vip(id, _) if port == VIP_PORT => self.backends(self.network.vip(id)),
             Address::Vip(..) | Address::Broadcast => Vec::new(),
         }
+    }
+
+    /// A host accepts connections at its bridge address only after `weft expose`, or with CNI.
+    fn at_bridge(&self, host: Id) -> Vec<Server> {
+        let party = Party::Host(host);
+        let has_pod =
+            |all: &[Container]| all.iter().any(|one| one.host == host && one.runtime == Runtime::Cni);
+        let is_certain =
+            self.network.host(host).exposed || has_pod(&self.network.containers) || self.flow.client == party;
+        let is_possible = is_certain || has_pod(&self.network.detached);
+        Vec::from_iter(is_possible.then_some(Server { party, port: self.flow.port, is_certain }))
     }
 
     /// The nearest backends are certain to get clients. With `--local`, that needs a single host that can be the owner.
@@ -217,8 +215,14 @@ impl Model<'_> {
     fn frame(&self, frame: Frame, client: Container) -> Expectation {
         let Self { network, flow, .. } = *self;
         let mut expectation = Expectation::default();
-        if flow.to.lan().is_none() && !frame.second_interface {
-            expectation.secret_on = self.untrusted().collect();
+        // Another host is an exit only for an announced LAN, or as an egress IP.
+        let has_exit = flow.to.lan().is_some_and(|lan| network.is_announced(lan))
+            || network
+                .egress
+                .iter()
+                .any(|egress| egress.service == client.service && egress.version == flow.version);
+        if frame.mac == Mac::OtherHosts && !has_exit {
+            return expectation;
         }
         // A bridge without STP forwards the first of the reserved addresses.
         let is_for_the_veth = matches!(frame.mac, Mac::Reserved(1..));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::scenario::{
     Announcement, Container, Datapath, Disruption, Egress, Host, Id, Lan, Namespace, Policy, Runtime,
-    Service, Settings, Step, Vip,
+    Service, Settings, Site, Step, Vip,
 };
 
 #[derive(Clone, Debug)]
@@ -55,11 +55,16 @@ impl Network {
                     && self.egress.iter().all(|old| old.service != new.service)
             }
             Step::Announce(new) => {
-                let is_able = host(new.host).is_some_and(|host| host.second_nic);
+                let is_able = host(new.host).is_some_and(|host| match new.front {
+                    true => new.masquerade && self.next_hop(Lan::Front(host.site)) == Some(*host),
+                    false => host.second_nic,
+                });
                 is_able && self.announcement(new.host).is_none()
             }
-            Step::Save(id) | Step::Disrupt(id, Disruption::Restart) => host(id).is_some(),
-            Step::Disrupt(_, Disruption::Reinstall) if self.hosts.len() < 2 => false,
+            Step::Save(id) | Step::Disrupt(id, Disruption::Restart | Disruption::Conntrack) => {
+                host(id).is_some()
+            }
+            Step::Disrupt(id, Disruption::Reinstall) if self.admins().all(|admin| admin == id) => false,
             // Docker does not restore its own rules.
             Step::Disrupt(id, _) => host(id).is_some_and(|host| !host.docker),
         }
@@ -117,7 +122,33 @@ impl Network {
 
     pub(crate) fn announcements_of(&self, lan: Lan) -> impl Iterator<Item = Announcement> {
         let all = self.announcements.iter().copied();
-        all.filter(move |announcement| lan == Lan::Back(self.host(announcement.host).site))
+        all.filter(move |announcement| lan == self.lan_of(*announcement))
+    }
+
+    pub(crate) fn lan_of(&self, announcement: Announcement) -> Lan {
+        let site = self.host(announcement.host).site;
+        if announcement.front { Lan::Front(site) } else { Lan::Back(site) }
+    }
+
+    pub(crate) fn is_announced(&self, lan: Lan) -> bool {
+        self.announcements_of(lan).next().is_some()
+    }
+
+    /// Whether the machines of the front LANs reach each other through their gateways.
+    pub(crate) fn has_guide_layout(&self) -> bool {
+        [Site::East, Site::West].into_iter().all(|site| self.is_announced(Lan::Front(site)))
+    }
+
+    pub(crate) fn is_admin(&self, id: Id) -> bool {
+        !self.settings.secret || self.hosts[0].id == id || !self.host(id).member
+    }
+
+    pub(crate) fn admins(&self) -> impl Iterator<Item = Id> {
+        self.hosts.iter().map(|host| host.id).filter(|id| self.is_admin(*id))
+    }
+
+    pub(crate) fn has_bridge_address(&self, host: Host) -> bool {
+        host.exposed || !self.announcements.is_empty()
     }
 
     /// Whether the overlay may cross this LAN unencrypted.

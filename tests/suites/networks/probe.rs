@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use etherparse::{LaxNetSlice, LaxSlicedPacket};
+use etherparse::{LaxSlicedPacket, TransportSlice};
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, LinkAddr, MsgFlags, SockaddrIn6, recvfrom, recvmsg, sendmsg,
     setsockopt, sockopt,
@@ -19,7 +19,8 @@ use weft_tests::{Fabric, deadline};
 use crate::flows::{Flow, Kind, Party};
 use crate::frames;
 use crate::lab::Lab;
-use crate::scenario::{Lan, Version};
+use crate::plaintext::Sighting;
+use crate::scenario::Version;
 
 /// The source ports lie between the ports of the servers and the ephemeral ones.
 const SOURCE_PORTS: std::ops::Range<usize> = 10_000..32_000;
@@ -35,19 +36,14 @@ pub(crate) struct Attempt {
     /// Each party that received the payload, and the source that it saw.
     pub(crate) arrivals: Vec<(Party, IpAddr)>,
     pub(crate) is_answered: bool,
-    pub(crate) readable: Vec<Sighting>,
-}
-
-/// A packet on a link in which the payload is readable.
-pub(crate) struct Sighting {
-    pub(crate) lan: Lan,
-    /// The source and the destination, if it is IP.
-    pub(crate) addresses: Option<(IpAddr, IpAddr)>,
 }
 
 pub(crate) struct Probe {
     /// The index of an attempt is in its token.
     pub(crate) attempts: Vec<Attempt>,
+    pub(crate) sightings: Vec<Sighting>,
+    /// Both ends of the TCP connections that were answered, each with its attempt.
+    open: Vec<(usize, Socket)>,
     token: Regex,
     /// Captures on every link.
     tap: Socket,
@@ -63,14 +59,6 @@ fn token(attempt: usize) -> Vec<u8> {
     format!("#marked{attempt:08}#").into_bytes()
 }
 
-fn addresses(frame: &[u8]) -> Option<(IpAddr, IpAddr)> {
-    match LaxSlicedPacket::from_ethernet(frame).ok()?.net? {
-        LaxNetSlice::Ipv4(ip) => Some((ip.header().source().into(), ip.header().destination().into())),
-        LaxNetSlice::Ipv6(ip) => Some((ip.header().source().into(), ip.header().destination().into())),
-        LaxNetSlice::Arp(_) => None,
-    }
-}
-
 impl Probe {
     pub(crate) fn new(fabric: &Fabric) -> Result<Self> {
         const BUFFER: usize = 32 << 20;
@@ -78,7 +66,13 @@ impl Probe {
         let tap =
             fabric.netns().run(|| Ok(Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(all))?))?;
         setsockopt(&tap, sockopt::RcvBufForce, &BUFFER)?;
-        Ok(Self { attempts: Vec::new(), token: Regex::new("#marked[0-9]{8}#")?, tap })
+        Ok(Self {
+            attempts: Vec::new(),
+            sightings: Vec::new(),
+            open: Vec::new(),
+            token: Regex::new("#marked[0-9]{8}#")?,
+            tap,
+        })
     }
 
     /// Tries these flows, and listens until all are answered, but no longer than `window`.
@@ -97,7 +91,11 @@ impl Probe {
         // Even a starved test looks often enough for a handshake, the payload and its reply.
         for look in 1.. {
             deadline::pause(POLL * look);
-            clients.retain_mut(|client| !self.advance(client));
+            for client in Vec::from_iter(clients.extract_if(.., |client| self.advance(client))) {
+                if self.attempts[client.attempt].flow.kind == Kind::Tcp {
+                    self.open.push((client.attempt, client.socket));
+                }
+            }
             self.serve(lab, &mut accepted)?;
             if look > 2 && (clients.is_empty() || deadline::now() >= end) {
                 break;
@@ -105,6 +103,18 @@ impl Probe {
         }
         self.read_tap(lab);
         Ok(())
+    }
+
+    /// Sends again on the open connections. Servers go first, which conntrack may take for clients.
+    pub(crate) fn resume(&self) {
+        for (attempt, socket) in &self.open {
+            let _ = socket.send_with_flags(&token(*attempt), libc::MSG_NOSIGNAL);
+        }
+    }
+
+    /// Resets the open connections.
+    pub(crate) fn close(&mut self) -> Result<()> {
+        Ok(self.open.drain(..).try_for_each(|(_, socket)| socket.set_linger(Some(Duration::ZERO)))?)
     }
 
     /// Starts an attempt in the current namespace. Returns its client, if that may get an answer.
@@ -117,7 +127,6 @@ impl Probe {
             source: None,
             arrivals: Vec::new(),
             is_answered: false,
-            readable: Vec::new(),
         });
         if let Kind::Raw(frame) = flow.kind {
             frames::send(lab, flow, frame, source_port, &token(attempt))?;
@@ -181,6 +190,8 @@ impl Probe {
             let Ok(length) = stream.read(&mut buffer) else { return true };
             self.record(&buffer[..length], *party, *source);
             let _ = stream.write_all(&buffer[..length]);
+            let kept = stream.try_clone().ok().map(Socket::from);
+            self.open.extend(self.attempt_in(&buffer[..length]).zip(kept));
             false
         });
         Ok(())
@@ -188,25 +199,39 @@ impl Probe {
 
     fn record(&mut self, payload: &[u8], server: Party, source: SocketAddr) -> Option<Kind> {
         let attempt = self.attempt_in(payload)?;
+        let attempt = &mut self.attempts[attempt];
         attempt.arrivals.push((server, source.ip().to_canonical()));
         Some(attempt.flow.kind)
     }
 
-    fn read_tap(&mut self, lab: &Lab<'_>) {
+    pub(crate) fn read_tap(&mut self, lab: &Lab<'_>) {
         let mut frame = [0; 256];
         while let Ok((length, Some(link))) = recvfrom::<LinkAddr>(self.tap.as_raw_fd(), &mut frame) {
-            if link.pkttype() != libc::PACKET_OUTGOING
-                && let Some(attempt) = self.attempt_in(&frame[..length])
+            let frame = &frame[..length];
+            if let Some(attempt) = self.attempt_in(frame).or_else(|| self.attempt_of_syn(frame))
                 && let Some(&lan) = lab.links.get(&link.ifindex())
             {
-                attempt.readable.push(Sighting { lan, addresses: addresses(&frame[..length]) });
+                let is_leaving = link.pkttype() == libc::PACKET_OUTGOING;
+                self.sightings.extend(Sighting::of(attempt, lan, is_leaving, frame));
             }
         }
     }
 
-    fn attempt_in(&mut self, bytes: &[u8]) -> Option<&mut Attempt> {
+    fn attempt_in(&self, bytes: &[u8]) -> Option<usize> {
         let digits = self.token.find(bytes)?.as_bytes().iter().filter(|byte| byte.is_ascii_digit());
-        self.attempts.get_mut(digits.fold(0, |number, digit| 10 * number + usize::from(digit - b'0')))
+        Some(digits.fold(0, |number, digit| 10 * number + usize::from(digit - b'0')))
+    }
+
+    /// A connection that must not arrive never sends its token, so its port has to tell.
+    fn attempt_of_syn(&self, frame: &[u8]) -> Option<usize> {
+        let TransportSlice::Tcp(tcp) = LaxSlicedPacket::from_ethernet(frame).ok()?.transport? else {
+            return None;
+        };
+        if !tcp.syn() {
+            return None;
+        }
+        let ports = (tcp.source_port(), tcp.destination_port());
+        self.attempts.iter().rposition(|attempt| (attempt.source_port, attempt.flow.port) == ports)
     }
 }
 

@@ -66,6 +66,10 @@ pub(crate) enum Disruption {
     Restart,
     /// The ruleset is flushed, and the saved one is loaded if there is one.
     Reload,
+    /// The conntrack table is flushed.
+    Conntrack,
+    /// The router is killed, and loses its ruleset, its conntrack entries and its bridge.
+    Wreck,
     /// The host gets a new network namespace, and its containers start again.
     Reboot,
     /// A reboot that also loses the disk.
@@ -81,6 +85,12 @@ pub(crate) struct Host {
     /// Whether it forwards IPv4 before Weft starts.
     pub(crate) forwards: bool,
     pub(crate) docker: bool,
+    /// Whether it joins without the secret. The first host, and any without encryption, is an admin.
+    #[serde(default)]
+    pub(crate) member: bool,
+    /// The `rp_filter` of its interfaces.
+    #[serde(default)]
+    pub(crate) rp_filter: u8,
 }
 
 impl Host {
@@ -191,11 +201,14 @@ pub(crate) struct Egress {
     pub(crate) service: Service,
 }
 
-/// A host announces its back LAN.
+/// A host announces one of its LANs. An admin approves that of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
     pub(crate) host: Id,
     pub(crate) masquerade: bool,
+    /// Whether a gateway announces the LAN of its first NIC, as in the guide.
+    #[serde(default)]
+    pub(crate) front: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

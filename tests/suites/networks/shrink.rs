@@ -50,6 +50,8 @@ fn with_simpler_step(scenario: &Scenario, at: usize) -> Vec<Scenario> {
         Step::Join(host) => vec![
             Step::Join(Host { docker: false, ..host }),
             Step::Join(Host { second_nic: false, ..host }),
+            Step::Join(Host { member: false, ..host }),
+            Step::Join(Host { rp_filter: 0, ..host }),
             Step::Join(Host { forwards: false, ..host }),
         ],
         Step::Attach(container) => {

@@ -122,7 +122,13 @@ fn meta(field: Meta, packet: &Packet) -> Vec<u8> {
         Meta::InterfaceIn | Meta::InterfaceOut => [b"weft".as_slice(), &[0; 12]].concat(),
         Meta::Family => vec![if packet.source.is_ipv4() { 2 } else { 10 }],
         Meta::Protocol => vec![packet.protocol],
-        Meta::GroupIn | Meta::GroupOut | Meta::Mark | Meta::Length | Meta::EtherType | Meta::LinkType => {
+        Meta::GroupIn
+        | Meta::GroupOut
+        | Meta::Mark
+        | Meta::Length
+        | Meta::PacketType
+        | Meta::EtherType
+        | Meta::LinkType => {
             panic!("policies do not use {field:?}")
         }
     }

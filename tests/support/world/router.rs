@@ -135,7 +135,6 @@ impl Router {
             ports: Ports::default(),
             listen: None,
             vni: launch.fastpath.then_some(VNI),
-            routed_subnets: launch.features.unlike.subnets.clone(),
             remotes: Remotes::new(remotes, local.links.mac),
             local,
             inherited: Fdb::default(),

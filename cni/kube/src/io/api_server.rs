@@ -1,9 +1,11 @@
 //! Watches, lists and patches Node objects.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, ListParams, Object, Patch, PatchParams};
 use kube::{Api, Client, Config, ResourceExt as _};
@@ -102,6 +104,23 @@ pub(crate) fn endpoint(object: &NodeObject) -> weft_policy::Pod {
         addresses: addresses.filter_map(|one| one.address.parse().ok()).collect(),
         ..weft_policy::Pod::default()
     }
+}
+
+/// Returns the endpoints of the service `kubernetes`, at which the API servers listen.
+pub(crate) async fn addresses(client: &Client) -> Result<Vec<SocketAddr>> {
+    let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default");
+    let selector = ListParams::default().labels("kubernetes.io/service-name=kubernetes").match_any();
+    let mut addresses = Vec::new();
+    for slice in
+        with_timeout(slices.list(&selector)).await.context("cannot list the API server's endpoints")?
+    {
+        let ports = slice.ports.iter().flatten().filter_map(|port| u16::try_from(port.port?).ok());
+        for port in ports {
+            let listed = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+            addresses.extend(listed.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))));
+        }
+    }
+    Ok(addresses)
 }
 
 /// The Node API of the cluster that this pod runs in, or of the one in `KUBECONFIG`.

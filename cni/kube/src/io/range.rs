@@ -21,7 +21,7 @@ use weft_api::Request;
 use weft_kube::node::Nodes;
 use weft_kube::range::{self, Networks, ServiceCidr};
 
-use super::api_server::with_timeout;
+use super::api_server::{self, with_timeout};
 use super::error_log::ErrorLog;
 use super::files::Files;
 use super::router::{Router, Source};
@@ -112,6 +112,7 @@ impl RangeController {
         }
         router.report(Source::Range, problems).await;
         router.call(Request::SetServiceRanges { ranges: networks.possible() }).await?;
+        router.call(Request::SetApiServers { addresses: api_server::addresses(&self.client).await? }).await?;
         Ok(())
     }
 

@@ -42,13 +42,43 @@ pub(super) fn commands(
     if visited.iter().any(|chain| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-")) {
         return vec![rule.ufw(base.hook)];
     }
-    if rule.inward && visited.iter().any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES")) {
-        return rule.firewalld(visited);
+    if visited.iter().any(|chain| chain.ends_with("_ZONES") || chain.ends_with("_POLICIES")) {
+        if rule.inward {
+            return rule.firewalld(visited);
+        }
+        if flow.purpose == Purpose::Subnets {
+            return firewalld_policy(bridge);
+        }
     }
     match iptables_binary(base) {
         Some(binary) => vec![rule.iptables(&binary, base)],
         None => Vec::from_iter(rule.nft(base)),
     }
+}
+
+/// Returns the commands that let firewalld forward to the bridge. Only a reload loads a policy.
+fn firewalld_policy(bridge: &BridgeName) -> Vec<Command> {
+    // The package has this zone and this policy, and firewalld refuses to create them twice.
+    let create = |kind, name: &str| {
+        format!(
+            "firewall-cmd --permanent --info-{kind}={name} || firewall-cmd --permanent --new-{kind}={name}"
+        )
+    };
+    let policy = format!("to-{bridge}");
+    let scripts = [create("zone", bridge.as_str()), create("policy", &policy)];
+    let options = [
+        format!("--permanent --zone={bridge} --set-target=ACCEPT"),
+        format!("--permanent --zone={bridge} --change-interface={bridge}"),
+        format!("--permanent --policy={policy} --add-ingress-zone=ANY"),
+        format!("--permanent --policy={policy} --add-egress-zone={bridge}"),
+        format!("--permanent --policy={policy} --set-target=ACCEPT"),
+        "--reload".to_owned(),
+        format!("--zone={bridge} --change-interface={bridge}"),
+    ];
+    let scripts = scripts.iter().map(|script| Command::local(["sh", "-c", script]));
+    let calls =
+        options.iter().map(|options| Command::local(["firewall-cmd"].into_iter().chain(options.split(' '))));
+    scripts.chain(calls).collect()
 }
 
 /// Returns the name of the iptables binary that manages a chain, if any. Advice for an iptables chain must not use

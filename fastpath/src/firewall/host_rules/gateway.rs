@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, goto, is, is_message, rule};
+use weft_nftables::builder::{IpVersion, accept, goto, is, is_message, rule};
 use weft_nftables::ether_type::{ARP, IPV4, IPV6};
 use weft_nftables::field::{
     ARP_DADDR_IP, ARP_SADDR_IP, ETHER_SADDR, Field, IIFNAME, IP_SADDR, IP6_SADDR, META_PROTOCOL, NDP_TARGET,
@@ -38,11 +38,10 @@ use weft_problem::DropReason;
 use super::anti_spoofing::{self, ADVERTISEMENT, SpoofCheck};
 use crate::drops::{Blame, drop, with_counters};
 use crate::names::{BridgeName, GROUP, table_name};
+use crate::pipeline;
 use crate::policy::secondary::GatewayBridge;
 
 const WHAT: &str = "filter for new ports of Docker's gateway bridge";
-/// That of anti-spoofing.
-const PRIORITY: i32 = -300;
 /// How the names of Docker's host veths begin.
 pub(super) const DOCKER_VETH: &str = "veth";
 const KNOWN: &str = "known";
@@ -115,7 +114,7 @@ fn table(checks: &BTreeMap<String, SpoofCheck>, bridge: &GatewayBridge, needs_pe
     ];
     let advertised = Blame::InputPort.drop(DropReason::SpoofedNdp, NDP_TARGET.within(TAKEN_TARGETS));
     let chains = [
-        ("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, vec![rule("unknown port", is_unknown)])),
+        ("prerouting".to_owned(), pipeline::UNKNOWN_PORTS.with(vec![rule("unknown port", is_unknown)])),
         (UNKNOWN.to_owned(), Chain { base: None, rules: unknown() }),
         (ADVERTISED.to_owned(), Chain { base: None, rules: vec![advertised] }),
     ];

@@ -30,13 +30,12 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use weft_nftables::builder::{Hook, IpVersion, accept, inside, is_dnat, outside, rule};
+use weft_nftables::builder::{IpVersion, accept, inside, is_dnat, outside, rule};
 use weft_nftables::{Element, Expression, Key, Meta, Set, Table};
 
-use crate::names::{BridgeName, has_mark, route_marks_of};
+use crate::names::BridgeName;
+use crate::pipeline::{self, has_mark, route_marks_of};
 
-/// `NF_IP_PRI_NAT_SRC`.
-const SOURCE_NAT: i32 = 100;
 /// The name of the nftables set that holds the addresses of this host's containers.
 const HERE: &str = "here";
 
@@ -117,7 +116,8 @@ impl Masquerade {
         }
         rules.push(rule("this host to containers", [inward.clone(), from_host].concat()));
         rules.push(rule("DNATed clients to remote containers", [inward, is_dnat(), elsewhere].concat()));
-        let chain = Hook::Postrouting.nat(SOURCE_NAT, rules);
+        let base = if version == IpVersion::V4 { pipeline::MASQUERADE4 } else { pipeline::MASQUERADE6 };
+        let chain = base.with(rules);
         let key = if self.range.addr().is_ipv4() { Key::Ipv4 } else { Key::Ipv6 };
         let here = Set::new(key, self.here.iter().copied().map(Element::Address).collect());
         Table {

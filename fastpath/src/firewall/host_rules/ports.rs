@@ -8,6 +8,7 @@
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
+//!     pkttype host iifname "weft-*" meta mark set <overlay>               see `vxlan::filter::outbound`
 //!     iifname != "wv*" accept                                             not a container port
 //!     (the shortcut for IPv4 from checked ports, see `anti_spoofing`)
 //!     iifname "weft-*" accept                                             uplinks, if the bridge's name begins with wv
@@ -34,7 +35,7 @@
 //! minutes, which is also the FDB ageing time. A port therefore never has more than twice the configured number of
 //! addresses.
 
-use weft_nftables::builder::{Hook, accept, rule, within};
+use weft_nftables::builder::{accept, rule, within};
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
 use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
@@ -43,9 +44,7 @@ use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns
 use crate::MacAddr;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
-
-/// The hook priority of the chains: `NF_BR_PRI_NAT_DST_BRIDGED`, the earliest standard priority of the bridge family.
-const PRIORITY: i32 = -300;
+use crate::pipeline::{self, MARK_FROM_OVERLAY, set_mark};
 
 const NEWCOMERS: &str = "newcomers";
 const SENDERS: &str = "senders";
@@ -79,9 +78,9 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     rules.push(delivery::remember_sender());
     chains.extend([delivery::chain()]);
     let leaving = [vec![delivery::dispatch()], arp::rules(bridge)].concat();
-    chains.insert("prerouting".to_owned(), Hook::Prerouting.filter(PRIORITY, rules));
-    chains.insert("input".to_owned(), Hook::Input.filter(PRIORITY, input));
-    chains.insert("postrouting".to_owned(), Hook::Postrouting.filter(PRIORITY, leaving));
+    chains.insert("prerouting".to_owned(), pipeline::PORTS_IN.with(rules));
+    chains.insert("input".to_owned(), pipeline::PORTS_TO_HOST.with(input));
+    chains.insert("postrouting".to_owned(), pipeline::PORTS_OUT.with(leaving));
     with_counters(Table { flags: 0, chains, sets })
 }
 
@@ -92,7 +91,10 @@ fn every_port(bridge: &BridgeName) -> Vec<Rule> {
     let device = |mac: Field| mac.starts_with(&MacAddr::VXLAN_PREFIX);
     let other_port = vec![IIFNAME, Expression::IsNot(HOST_VETH_PREFIX.into())];
     let [to_container, to_bridge] = anti_spoofing::shortcuts();
+    // The IP stack forwards no frame of another type.
+    let for_this_host = Expression::Meta(Meta::PacketType).is([libc::PACKET_HOST]);
     vec![
+        rule("from another host", [for_this_host, uplink.clone(), set_mark(MARK_FROM_OVERLAY)].concat()),
         accept("not a container port", other_port),
         to_container,
         to_bridge,

@@ -8,6 +8,7 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteHeader, RouteMessage};
 use rtnetlink::RouteMessageBuilder;
 
+use super::ranges;
 use crate::error::Error;
 use crate::host::Needs;
 use crate::host::routes::HostRoute;
@@ -31,5 +32,5 @@ pub(super) async fn affecting(kernel: &Kernel, needs: &Needs) -> Result<Vec<Host
             is_main: message.header.table == RouteHeader::RT_TABLE_MAIN,
         })
     };
-    Ok(messages.iter().filter_map(route).collect())
+    Ok(messages.iter().filter(|message| !ranges::is_ours(message, &needs.bridge)).filter_map(route).collect())
 }

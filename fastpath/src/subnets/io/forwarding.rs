@@ -15,8 +15,7 @@ const BITS: [i32; 2] = [1 << 30, 1 << 29];
 
 /// Returns the interfaces on which Weft has enabled forwarding.
 pub(crate) fn tagged() -> BTreeSet<Forwarding> {
-    let entries = std::fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let names = settings::interfaces();
     let all =
         names.flat_map(|name| [false, true].map(|is_ipv6| Forwarding { interface: name.clone(), is_ipv6 }));
     all.filter(Forwarding::is_tagged).collect()

@@ -15,11 +15,9 @@ use rtnetlink::IpVersion;
 use crate::error::Error;
 use crate::io::netlink::{Kernel, all, ask};
 use crate::io::sys;
-use crate::names::{BRIDGE_BITS, BridgeName};
+use crate::names::BridgeName;
+use crate::pipeline::{BRIDGE_BITS, RULE_MARKED};
 use crate::vip::VipOwner;
-
-/// The priority of our routing rules. They precede the rules of VPNs, which would capture all external traffic.
-pub(crate) const PRIORITY: u32 = 678;
 
 /// Writes a route and a rule for each mark, address and owner of that address. Removes the other ones whose mark has
 /// this `prefix`.
@@ -64,7 +62,7 @@ pub(crate) async fn converge(
 async fn found(kernel: &Kernel, prefix: u32) -> Result<BTreeSet<(u32, bool)>, Error> {
     let mut marks = BTreeSet::new();
     let rules = all_rules(kernel).await?;
-    for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(PRIORITY))) {
+    for rule in rules.iter().filter(|rule| rule.attributes.contains(&RuleAttribute::Priority(RULE_MARKED))) {
         for attribute in &rule.attributes {
             if let RuleAttribute::FwMark(mark) = attribute
                 && mark & BRIDGE_BITS == prefix
@@ -97,7 +95,7 @@ fn rule(mark: u32, is_ipv4: bool) -> RuleMessage {
     let mut rule = RuleMessage::default();
     (rule.header.family, rule.header.action) = (family(is_ipv4), RuleAction::ToTable);
     rule.attributes = vec![
-        RuleAttribute::Priority(PRIORITY),
+        RuleAttribute::Priority(RULE_MARKED),
         RuleAttribute::FwMark(mark),
         RuleAttribute::Table(mark),
         RuleAttribute::Protocol(RouteProtocol::Kernel),

@@ -28,12 +28,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_nftables::builder::{IpVersion, accept, inside, is, is_dnat};
+use weft_nftables::builder::{IpVersion, accept, from, inside, is, is_dnat};
 use weft_nftables::{Chain, CtKey, Expression, Meta, Rule, state};
 use weft_problem::DropReason;
 
 use crate::drops::Blame;
-use crate::names::{BRIDGE_BITS, BridgeName, has_mark, marks_of, route_marks_of};
+use crate::names::BridgeName;
+use crate::pipeline::{BRIDGE_BITS, has_mark, marks_of, route_marks_of};
 
 /// The name of the chain.
 pub(super) const CHAIN: &str = "inbound";
@@ -41,11 +42,11 @@ pub(super) const CHAIN: &str = "inbound";
 /// What may enter the bridge from the host's other interfaces. The default admits nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Inbound {
-    bridge: BridgeName,
+    pub(super) bridge: BridgeName,
     /// The networks of the containers.
-    ranges: Vec<IpNet>,
+    pub(super) ranges: Vec<IpNet>,
     /// Whether the host has an address in one of these networks, so that containers can route through it.
-    is_gateway: bool,
+    pub(super) is_gateway: bool,
     pub(crate) routed: BTreeSet<IpNet>,
     /// Whether containers send to other hosts' subnets from their ports on other bridges (see `subnets`).
     pub has_subnet_clients: bool,
@@ -76,11 +77,6 @@ impl Inbound {
     pub(super) fn is_bridge(&self, interface: Meta) -> Vec<Expression> {
         // Include the trailing NUL, so that the whole name is compared and not a prefix.
         vec![Expression::Meta(interface), is(&[self.bridge.as_str().as_bytes(), &[0]].concat())]
-    }
-
-    /// Returns the networks of the containers, if the host has no route to them through the bridge.
-    pub(super) fn unrouted_ranges(&self) -> &[IpNet] {
-        if self.is_gateway { &[] } else { &self.ranges }
     }
 
     /// Builds the chain for packets that are forwarded to the bridge from another interface.
@@ -119,12 +115,6 @@ impl Inbound {
             ),
         ]
     }
-}
-
-/// Matches packets whose source address is in `network`.
-fn from(network: IpNet) -> Vec<Expression> {
-    let version = IpVersion::of(network.addr());
-    [version.only(), inside(version.source(), network)].concat()
 }
 
 /// Matches packets that conntrack attributes to a connection with both ends in `range`.

@@ -30,9 +30,9 @@
 //!     oifgroup <ours> accept                to the bridge of another Weft cluster
 //!     udp dport 6784 udp sport 512-1023 ip saddr != @sources4 counter drop
 //!     udp dport 6784 udp sport 512-1023 ip6 saddr != @sources6 counter drop
-//!     iifgroup <ours> ip daddr <range> counter drop      unless the bridge has an address
 //!     iifgroup <ours> tcp dport @mesh_tcp counter drop
 //!     iifgroup <ours> udp dport @mesh_udp counter drop
+//!     ct label 123 jump exit                see `outbound`
 //!     @th,64,32 0x08000000 goto disguised   the flags of VXLAN
 //!     ip6 nexthdr { 0, 43, 60 } goto disguised
 //!   }
@@ -81,20 +81,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_nftables::builder::{
-    Hook, IpVersion, accept, destination_port, goto, inside, is, is_protocol, octets, rule, within,
+    IpVersion, accept, destination_port, goto, is, is_protocol, octets, rule, within,
 };
 use weft_nftables::field::{IP_DADDR, IP_SADDR, IP6_NEXTHDR, TH_DPORT, TH_SPORT, VXLAN_FLAGS};
 use weft_nftables::protocol::{TCP, UDP};
 use weft_nftables::{Chain, Element, Expression, Key, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use super::{Filter, inbound};
+use super::{Filter, Hidden, inbound, outbound};
 use crate::drops::{Blame, drop, with_counters};
 use crate::names::GROUP;
+use crate::pipeline;
 use crate::vxlan::SOURCE_PORTS;
-
-/// `NF_IP_PRI_RAW`, which runs before ordinary filter chains.
-const PRIORITY: i32 = -300;
 
 const MESH_TCP: &str = "mesh_tcp";
 const MESH_UDP: &str = "mesh_udp";
@@ -124,10 +122,11 @@ pub(super) fn table(filter: &Filter) -> Table {
         ("prerouting", prerouting()),
         ("input", input(filter)),
         ("forward", forward(filter)),
-        (CONTAINER, container()),
+        (CONTAINER, container(filter)),
         (inbound::CHAIN, filter.inbound.chain()),
     ];
     let mut chains = BTreeMap::from(chains.map(|(name, chain)| (name.to_owned(), chain)));
+    chains.extend(filter.outbound.chains(&filter.inbound));
     // In a user namespace, a kernel may refuse the whole table for this chain, even if no rule leads to it.
     if filter.vxlan_port.is_some() {
         chains.insert(DISGUISED.to_owned(), disguised());
@@ -148,6 +147,7 @@ fn sets(filter: &Filter) -> BTreeMap<String, Set> {
     ];
     sets.into_iter()
         .map(|(name, key, elements)| (name.to_owned(), Set::new(key, elements.into_iter().collect())))
+        .chain(filter.outbound.hidden.iter().flat_map(Hidden::sets))
         .collect()
 }
 
@@ -165,14 +165,20 @@ fn prerouting() -> Chain {
         let conditions = [is_loopback.clone(), IpVersion::V4.only(), is_loopback, from_ours()];
         Blame::Source.drop(DropReason::LoopbackAddress, conditions.concat())
     });
-    Hook::Prerouting.filter(PRIORITY, rules.into())
+    pipeline::FILTER_PREROUTING.with(rules.into())
 }
 
 fn input(filter: &Filter) -> Chain {
-    let from_container = rule("from a container", [from_ours(), vec![goto(CONTAINER)]].concat());
-    let Some(number) = filter.vxlan_port else { return Hook::Input.filter(PRIORITY, vec![from_container]) };
-    let stranger = drop(DropReason::NotFromPeer, [TH_DPORT.is(number), is_protocol(UDP)].concat());
-    Hook::Input.filter(PRIORITY, [from_peers(filter), vec![from_container, stranger]].concat())
+    let mut rules = Vec::new();
+    if filter.vxlan_port.is_some() {
+        rules.extend(from_peers(filter));
+    }
+    rules.push(rule("from a container", [from_ours(), vec![goto(CONTAINER)]].concat()));
+    if let Some(number) = filter.vxlan_port {
+        rules.push(drop(DropReason::NotFromPeer, [TH_DPORT.is(number), is_protocol(UDP)].concat()));
+    }
+    rules.extend(filter.outbound.nic_rules(&filter.inbound));
+    pipeline::FILTER_INPUT.with(rules)
 }
 
 /// Returns the rules that accept VXLAN from peers. The rules do not check the protocol or the destination port, because
@@ -199,11 +205,14 @@ fn from_peers(filter: &Filter) -> Vec<Rule> {
     rules
 }
 
-fn container() -> Chain {
-    let rules = vec![
+fn container(filter: &Filter) -> Chain {
+    let mut rules = vec![
         Blame::Source.drop(DropReason::MeshPort, port(TCP, within(MESH_TCP))),
         Blame::Source.drop(DropReason::MeshPort, port(UDP, within(MESH_UDP))),
     ];
+    if let Some(hidden) = &filter.outbound.hidden {
+        rules.extend(hidden.rules(&filter.inbound));
+    }
     Chain { base: None, rules }
 }
 
@@ -222,18 +231,14 @@ fn forward(filter: &Filter) -> Chain {
             rules.push(drop(DropReason::ForwardedVxlan, [vxlan.clone(), version.only(), stranger].concat()));
         }
     }
-    for range in filter.inbound.unrouted_ranges() {
-        let version = IpVersion::of(range.addr());
-        let to_container = [from_ours(), version.only(), inside(version.destination(), *range)];
-        rules.push(drop(DropReason::NoExternalAccess, to_container.concat()));
-    }
     let why = DropReason::RemoteMeshPort;
     rules.push(Blame::Source.drop(why, [from_ours(), port(TCP, within(MESH_TCP))].concat()));
     rules.push(Blame::Source.drop(why, [from_ours(), port(UDP, within(MESH_UDP))].concat()));
+    rules.extend(outbound::exit_rules(&filter.inbound));
     if filter.vxlan_port.is_some() {
         rules.extend(like_vxlan());
     }
-    Hook::Forward.filter(PRIORITY, rules)
+    pipeline::FILTER_FORWARD.with(rules)
 }
 
 /// Returns the rules that find the packets which could become VXLAN, whatever their protocol and ports.

@@ -154,7 +154,7 @@ prop_compose! {
         sources in btree_set(address(), 0..20),
         destination in option::of(address()),
     ) -> Filter {
-        Filter { mesh_tcp, mesh_udp, vxlan_port, sources, destination, inbound: Inbound::default() }
+        Filter { mesh_tcp, mesh_udp, vxlan_port, sources, destination, ..Filter::new(0) }
     }
 }
 

@@ -12,7 +12,9 @@ use std::{
     thread::{self, ScopedJoinHandle},
 };
 
-use weft_api::{Client, Code, Finding, IpamState, Request, Response, Status};
+use weft_api::{Client, Code, Endpoint, Finding, IpamState, Request, Response, Status};
+use weft_fastpath::MacAddr;
+use weft_gossip::PeerName;
 
 use crate::io::{
     probe,
@@ -174,7 +176,12 @@ impl Checks<'_> {
             return Err(io::Error::other("cannot get the list of containers from the router"));
         };
         let mut found: BTreeMap<_, Vec<Ipv4Addr>> = BTreeMap::new();
-        for endpoint in endpoints {
+        // A host answers at its bridge's address only if it is exposed.
+        let is_bridge = |endpoint: &Endpoint| {
+            let peer = endpoint.peer.parse::<PeerName>();
+            peer.is_ok_and(|peer| MacAddr::from_peer(peer.as_u64()).to_string() == endpoint.mac)
+        };
+        for endpoint in endpoints.into_iter().filter(|endpoint| !is_bridge(endpoint)) {
             if self.status.peers.iter().any(|peer| peer.name == endpoint.peer && peer.reachable)
                 && let Some(address) = endpoint.addresses.iter().copied().find_map(ipv4)
             {

@@ -25,7 +25,7 @@ const LINKS: [(&str, &str); 2] = [
     ("weft-docker", "/etc/systemd/system/docker.service.wants/weft-docker.service"),
 ];
 /// The files to install. One for another program is skipped if that program has no directory in `/etc`.
-const FILES: [(&str, &str, &str); 7] = [
+const FILES: [(&str, &str, &str); 8] = [
     ("/etc", "tmpfiles.d/weft.conf", packaged!("weft.tmpfiles")),
     ("/etc/systemd", "system/weft.service", packaged!("weft.service")),
     ("/etc/systemd", "system/weft-docker.service", packaged!("weft-docker.service")),
@@ -33,6 +33,7 @@ const FILES: [(&str, &str, &str); 7] = [
     ("/etc/systemd", "network/05-weft.network", packaged!("05-weft.network")),
     ("/etc/NetworkManager", "conf.d/05-weft.conf", packaged!("05-weft.conf")),
     ("/etc/firewalld", "zones/weft.xml", packaged!("weft-zone.xml")),
+    ("/etc/firewalld", "policies/to-weft.xml", packaged!("weft-policy.xml")),
 ];
 /// The commands that make running network managers leave Weft's interfaces alone, as in the package's `postinst`.
 const RELOADS: [(&str, &[&str]); 3] = [

@@ -15,7 +15,6 @@ fn alone() -> DesiredKernel {
         ports: Ports::default(),
         listen: None,
         vni: Some(1),
-        routed_subnets: Vec::new(),
         local: DesiredHost {
             host: Host::default(),
             links: Desired::new(BridgeName::default(), mac, 1450),

@@ -581,6 +581,9 @@ async fn maintain_prerequisites(
         problems.set(Component::OtherAddresses, or_error(prerequisites.keep_addresses(&needs).await));
     }
     // The kernel sends no notification for IPv4 routes that are removed with their interface.
+    if changed.routes || changed.links {
+        problems.set(Component::RangeGuard, prerequisites.guard_ranges(&needs).await.err());
+    }
     if changed.routes || (changed.links && problems.of(Component::Routes).is_some()) {
         problems.set(Component::Routes, or_error(prerequisites.keep_routes(&needs).await));
     }

@@ -276,7 +276,7 @@ impl<'a> Tracer<'a> {
         let Overview { routes, containers, settings, .. } = self.overview;
         let unrouted = self.source(dialled, from, target);
         let may_take_route = match from {
-            Place::Host(_) => false,
+            Place::Host(host) => host.ports.on_link_with(dialled.server).is_none(),
             Place::External => {
                 target.ports.on_link_with(dialled.client).is_none()
                     && !routes.announcers_for(dialled.client).is_empty()
@@ -294,8 +294,12 @@ impl<'a> Tracer<'a> {
             let masqueraded = announcer.and_then(|host| host.ports.on_link_with(dialled.server));
             return Some(masqueraded.into_iter().chain([unrouted?]).collect());
         }
+        let client = match from {
+            Place::Host(host) => same_version(&host.bridge, dialled.server),
+            Place::Container(_) | Place::External => Some(dialled.client),
+        };
         let routed = announcers.iter().map(|announcer| match *announcer == target.name() {
-            true => Some(dialled.client),
+            true => client,
             false => self.hosts.get(*announcer)?.ports.on_link_with(dialled.server),
         });
         routed.chain(unrouted.map(Some)).collect()

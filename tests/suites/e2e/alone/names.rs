@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use weft_tests::dns::{Resolver, use_local_resolver};
 use weft_tests::policies::file::WEB;
-use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::traffic::{reaches, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, host, scenario_alone};
 
@@ -248,14 +248,8 @@ fn a_host_with_reverse_path_filtering_still_answers() -> Result<()> {
         let mut container = fabric.container("c1")?;
         host.attach_with(&mut container, &["--name", "web"])?;
         wait_finds(&container, "web", &[container.address()], SECOND)?;
-        // Weft must not change the sysctl for `all` interfaces.
+        // The host has a route to the container, although it has no address in its network.
         strict("all")?;
-        follow_remedy(&host, Code::Sysctl)?;
-        wait_finds(&container, "web", &[container.address()], 2 * SECOND)?;
-        strict("all")?;
-        wait_problem(&host, Code::Sysctl)?;
-        host.expect(&["expose"])?;
-        wait_ended(&host, Code::Sysctl)?;
         wait_finds(&container, "web", &[container.address()], 2 * SECOND)
     })
 }

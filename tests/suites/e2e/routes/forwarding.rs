@@ -87,9 +87,12 @@ fn a_reply_to_an_unknown_subnet_does_not_take_the_default_route() -> Result<()> 
         kernel::nft(internet.netns(), &tap)?;
         announcer.netns().ip(&format!("route add default via {}", internet.address()))?;
         other.netns().ip(&format!("addr add {UNKNOWN} dev lo"))?;
-        let via = first_address(&announcer.expect(&["expose"])?)?;
         let back = first_address(&other.expect(&["expose"])?)?;
-        other.netns().ip(&format!("route add 10.99.1.0/24 via {via} src {UNKNOWN}"))?;
+        let forge = format!("type nat hook postrouting priority 0; ip daddr 10.99.1.0/24 snat to {UNKNOWN};");
+        kernel::nft(other.netns(), &format!("table ip forge {{ chain forge {{ {forge} }}; }}\n"))?;
+        deadline::until_true("host2 has the route", SOON, || {
+            Ok(other.netns().ip(&format!("route get {lan}")).is_ok())
+        })?;
 
         let drops = || announcer.status().map(|status| status["drops"]["wrong-interface"].as_u64());
         let client = other.netns().run(|| bind_udp([0, 0, 0, 0], 0))?;

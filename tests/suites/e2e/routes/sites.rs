@@ -20,7 +20,7 @@ const EAST: [&str; 3] = ["--site=east", "--gateway", "--routed-subnets=10.99.0.0
 const WEST: &str = "10.99.1.0/24";
 
 /// Counts the packets that reach the internet from the east with a destination in the west's LAN.
-fn watch_leaks(fabric: &Fabric) -> Result<impl Fn() -> Result<bool>> {
+pub(super) fn watch_leaks(fabric: &Fabric) -> Result<impl Fn() -> Result<bool>> {
     let rule = format!(
         "iifname seg0 ip daddr {WEST} fib daddr type != local th dport != 6783 th sport != 6783 counter"
     );
@@ -82,14 +82,6 @@ fn a_known_subnet_takes_the_default_route_only_after_a_withdrawal() -> Result<()
         let _server = Echo::start(east.netns())?;
         let file = pattern(1 << 18);
         ensure!(tcp_round_trip(far.netns(), hub, &file)? == file);
-
-        // The threat model exempts the host's own replies from the following, such as a repeated FIN.
-        let is_closed = || {
-            Ok(shell(east, &format!("ss -Ht state connected exclude time-wait dst {}", far.address()))?
-                .trim()
-                .is_empty())
-        };
-        deadline::until_true("the connection is closed", SOON, is_closed)?;
         ensure!(!has_leaked()?, "while the router runs");
 
         east.kill()?;

@@ -1,5 +1,6 @@
 //! One real host, with its router and its container runtimes.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -34,19 +35,21 @@ impl<'a> Node<'a> {
         let fabric = underlay.fabric;
         let mut host = fabric.host_on(&format!("host{}", spec.id), &[])?;
         underlay.plug_in(spec, host.netns())?;
-        if underlay.settings.secret {
-            host.set_secret("the secret of generated networks");
-        }
         let docker = spec.docker.then(|| Docker::start(fabric, &host)).transpose()?;
         docker.iter().try_for_each(Docker::wait)?;
         let ruleset = Ruleset::of(&mut host)?;
         Ok(Self { fabric, spec, docker, host, ruleset })
     }
 
-    /// Starts the router, and returns once it answers.
-    pub(super) fn launch(&mut self, network: &Network) -> Result<()> {
+    /// Starts the router, and returns once it answers. A new host without a token founds the cluster.
+    pub(super) fn launch(&mut self, network: &Network, token: Option<&str>) -> Result<()> {
         let arguments = self.arguments(network);
-        self.host.launch(&Vec::from_iter(arguments.iter().map(String::as_str)))?;
+        let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
+        match token {
+            Some(token) => self.host.join_with(token, &arguments)?,
+            None if network.settings.secret && !self.host.is_set_up() => self.host.init(&arguments)?,
+            None => self.host.launch(&arguments)?,
+        }
         self.host.wait_answers()
     }
 
@@ -60,7 +63,7 @@ impl<'a> Node<'a> {
             |host: scenario::Host| settings.secret && network.next_hop(Lan::Front(host.site)) == Some(host);
         let front = Lan::Front(self.spec.site);
         let mut arguments = vec![format!("--site={}", word(self.spec.site))];
-        arguments.extend(Founding::OneHost.flag());
+        arguments.extend(Founding::OneHost.flag().filter(|_| !settings.secret));
         if is_gateway(self.spec) {
             arguments.push("--gateway".to_owned());
         }
@@ -74,7 +77,7 @@ impl<'a> Node<'a> {
             arguments.push(format!("--native-routing=eth{}", underlay::number(front)));
         }
         if let Some(announcement) = network.announcement(self.spec.id) {
-            arguments.push(format!("--routed-subnets={}", subnets(Lan::Back(self.spec.site))));
+            arguments.push(format!("--routed-subnets={}", subnets(network.lan_of(announcement))));
             arguments.extend((!announcement.masquerade).then(|| "--no-route-masquerade".to_owned()));
         }
         for &peer in network.hosts.iter().filter(|peer| **peer != self.spec) {
@@ -168,6 +171,10 @@ impl<'a> Node<'a> {
         self.host.expect(&Vec::from_iter(words.split_whitespace()))
     }
 
+    pub(crate) fn shell(&self, line: &str) -> Result<()> {
+        self.host.netns().execute(Command::new("sh").args(["-ec", line]), "", LIMIT)?.success(line).map(drop)
+    }
+
     /// Calls the API as `weft` does. A check has hundreds of questions, which is too many for a process each.
     pub(crate) fn call(&self, request: &Request) -> Result<Response> {
         Ok(Client::new(self.host.socket()).within(LIMIT).call(request)?)
@@ -201,10 +208,17 @@ impl<'a> Node<'a> {
         ensure!(published.len() == 2 * network.vips.len(), "{published:?}");
         ensure!(egress.len() == network.egress.len(), "{egress:?}");
         for announcement in &network.announcements {
-            let lan = Lan::Back(network.host(announcement.host).site);
-            let is_routed = routes.iter().any(|route| route.subnet == subnet(Block::Lan(lan), Version::V4));
-            ensure!(is_routed || self.spec.is_on(lan), "{routes:?}");
+            for version in network.settings.versions() {
+                let subnet = subnet(Block::Lan(network.lan_of(*announcement)), *version);
+                ensure!(routes.iter().any(|route| route.subnet == subnet), "{routes:?}");
+            }
         }
+        ensure!(
+            status.problems.iter().all(|problem| problem.code != Code::RouteRefused),
+            "{:?}",
+            status.problems
+        );
+        ensure!(!status.exposed.is_empty() || !network.has_bridge_address(self.spec), "no bridge address");
         Ok(())
     }
 

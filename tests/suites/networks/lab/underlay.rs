@@ -12,7 +12,7 @@ use crate::scenario::{Block, Host, Id, Lan, Settings, Site, Version};
 
 /// The last byte of the addresses on a LAN. Hosts and VIPs have their numbers there.
 pub(crate) const MACHINE: u8 = 200;
-const ROUTER: u8 = 254;
+pub(crate) const ROUTER: u8 = 254;
 
 /// The LANs by the third byte of their addresses, which is also the last character of their interfaces' names.
 pub(crate) const LANS: [Lan; 5] = [
@@ -83,6 +83,9 @@ impl Underlay<'_> {
 
     pub(super) fn plug_in(self, host: Host, netns: &Netns) -> Result<()> {
         self.configure(netns, host.forwards, true)?;
+        netns.run(|| {
+            Ok(std::fs::write("/proc/sys/net/ipv4/conf/default/rp_filter", host.rp_filter.to_string())?)
+        })?;
         batch(self.fabric.netns(), &Vec::from_iter(host.lans().map(|lan| cable(netns, lan, host.id))))?;
         let mut commands = Vec::from_iter(host.lans().flat_map(|lan| self.nic(lan, host.id)));
         for &version in self.settings.versions() {
@@ -90,6 +93,16 @@ impl Underlay<'_> {
                 .push(format!("route add default via {}", address(Lan::Front(host.site), ROUTER, version)));
         }
         batch(netns, &commands)
+    }
+
+    /// Makes the machine of a front LAN reach the other one through its site's gateway.
+    pub(super) fn route_through(self, gateway: Host, machine: &Netns) -> Result<()> {
+        let far = Lan::Front(if gateway.site == Site::East { Site::West } else { Site::East });
+        let route = |version: &Version| {
+            let next_hop = address(Lan::Front(gateway.site), gateway.id, *version);
+            format!("route replace {} via {next_hop}", subnet(Block::Lan(far), *version))
+        };
+        batch(machine, &Vec::from_iter(self.settings.versions().iter().map(route)))
     }
 
     pub(super) fn unplug(self, host: Host) -> Result<()> {

@@ -11,13 +11,9 @@ pub(super) struct Path {
     pub(super) is_certain: bool,
     /// Whether the address belongs to the client's own host, or is a VIP that this host could own.
     pub(super) is_local: bool,
-    /// Whether the flow uses only the overlay and the LANs at its ends.
-    pub(super) is_private: bool,
     pub(super) is_masqueraded: bool,
     /// Whether the overlay may bring the flow to a VIP's owner, which then promises only its own backends.
     pub(super) may_end_at_owner: bool,
-    /// Whether the server may need a return route through an announcer, and has none.
-    pub(super) lacks_return_route: bool,
 }
 
 impl Path {
@@ -26,15 +22,9 @@ impl Path {
             sources: vec![source],
             is_certain: true,
             is_local: false,
-            is_private: true,
             is_masqueraded: false,
             may_end_at_owner: false,
-            lacks_return_route: false,
         }
-    }
-
-    fn public(source: Address) -> Self {
-        Self { is_private: false, ..Self::from(source) }
     }
 
     fn certain_if(self, condition: bool) -> Self {
@@ -57,15 +47,14 @@ fn is_local(network: &Network, host: Host, to: Address) -> bool {
     host.is_on(lan) && (!vip.local || network.replicas(vip.service).any(|backend| backend.host == host.id))
 }
 
-/// Subnet routes do not apply to a host's own packets.
 fn from_host(network: &Network, host: Host, to: Address) -> Option<Path> {
     let path = match to.lan() {
         Some(lan) if host.is_on(lan) => Path::from(Address::Nic(host.id, lan)),
+        Some(lan) if network.is_announced(lan) => by_announcer(network, Address::Bridge(host.id), to)?,
         Some(Lan::Back(_)) => return None,
-        Some(_) => Path::public(Address::Nic(host.id, Lan::Front(host.site))),
+        Some(_) => Path::from(Address::Nic(host.id, Lan::Front(host.site))),
         None if !to.is_overlay() => Path::from(to),
-        None if host.exposed => Path::from(Address::Bridge(host.id)),
-        None => Path::public(Address::Bridge(host.id)).certain_if(false),
+        None => Path::from(Address::Bridge(host.id)).certain_if(network.has_bridge_address(host)),
     };
     Some(Path { is_local: is_local(network, host, to), ..path })
 }
@@ -77,7 +66,7 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
     let Some(lan) = flow.to.lan() else {
         // Only DNS is promised at the address of the DNS server.
         let is_promised = flow.to != Address::Local(host.id, Local::NameServer);
-        return Some(Path { is_private: is_promised, ..direct.certain_if(is_promised) });
+        return Some(direct.certain_if(is_promised));
     };
     let has_gateway = match client.runtime {
         Runtime::Attach => host.exposed,
@@ -91,14 +80,15 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
     let announcement = network.announcements_of(lan).find(|announcement| announcement.host == host.id);
     let may_use_own_link =
         has_gateway || (client.runtime == Runtime::Attach && is_exposed_by_vip(network, host));
-    let takes_route = !host.is_on(lan) || !may_use_own_link || announcement.is_some();
+    // An egress IP still applies within its own LAN.
+    let has_egress_there = egress.is_some_and(|egress| lan == Lan::Front(egress.site));
+    let takes_route = !has_egress_there && (!host.is_on(lan) || !may_use_own_link || announcement.is_some());
     let path = if direct.is_local {
-        // The other ports of a VIP are not translated, so they count as external.
-        Path { is_private: egress.is_none(), ..direct }
+        direct
     } else if let Some(routed) = by_announcer(network, own, flow.to).filter(|_| takes_route) {
         routed
     } else if let Some(egress) = egress {
-        let mut path = Path::public(Address::Vip(egress.id, Lan::Front(egress.site)));
+        let mut path = Path::from(Address::Vip(egress.id, Lan::Front(egress.site)));
         // The owner of the egress IP may itself be the destination.
         if network.hosts.iter().any(|owner| owner.site == egress.site && is_local(network, *owner, flow.to)) {
             path.sources.push(own);
@@ -109,7 +99,7 @@ fn from_container(network: &Network, client: Container, flow: Flow) -> Option<Pa
             .extend(by_announcer(network, own, flow.to).into_iter().flat_map(|routed| routed.sources));
         Path { is_masqueraded: true, ..path.certain_if(!matches!(lan, Lan::Back(_))) }
     } else {
-        Path { is_masqueraded: true, is_private: false, ..from_host(network, host, flow.to)? }
+        Path { is_masqueraded: true, ..from_host(network, host, flow.to)? }
     };
     Some(path.certain_if(has_gateway))
 }
@@ -127,8 +117,10 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
     if flow.to.lan() == Some(lan) {
         return Some(Path::from(own));
     }
-    if is_public(lan) && flow.to.lan().is_some_and(is_public) {
-        return Some(Path::public(own));
+    let is_between_fronts = matches!((lan, flow.to.lan()), (Lan::Front(_), Some(Lan::Front(_))));
+    let takes_gateway = is_between_fronts && network.has_guide_layout();
+    if is_public(lan) && flow.to.lan().is_some_and(is_public) && !takes_gateway {
+        return Some(Path::from(own));
     }
     let next_hop = network.next_hop(lan)?;
     if network.announcements_of(lan).any(|announcement| announcement.host == next_hop.id) {
@@ -146,7 +138,7 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
     let is_router = next_hop.forwards || next_hop.docker || flow.version == Version::V6;
     let has_route = flow.to.lan().is_some_and(|lan| is_public(lan) || next_hop.is_on(lan));
     (is_local(network, next_hop, flow.to) || (is_router && has_route))
-        .then(|| Path::public(own).certain_if(false))
+        .then(|| Path::from(own).certain_if(false))
 }
 
 /// Returns the path of a subnet route, if the LAN of `to` is announced.
@@ -160,7 +152,6 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
             if matches!(to, Address::Vip(..)) {
                 path.sources.push(Address::Nic(announcer.id, lan));
                 path.is_certain &= announcement.masquerade || own.is_overlay();
-                path.lacks_return_route |= !announcement.masquerade && !own.is_overlay();
                 path.is_masqueraded = true;
                 path.may_end_at_owner = true;
             }
@@ -172,7 +163,6 @@ fn by_announcer(network: &Network, own: Address, to: Address) -> Option<Path> {
             // The reply needs a route through the announcer.
             path.sources.push(own);
             path.is_certain &= to == Address::Machine(lan) && network.next_hop(lan) == Some(announcer);
-            path.lacks_return_route |= to != Address::Machine(lan);
         }
     }
     (!path.sources.is_empty()).then_some(path)

@@ -39,11 +39,17 @@ pub(super) async fn keep_guard(
     changed: &Changed,
     problems: &mut Problems,
 ) {
-    if (is_due(changed) || changed.vips) && problems.of(Component::SubnetGuard).is_none() {
+    if is_due(changed) && problems.of(Component::SubnetGuard).is_none() {
         let rules = &desired.local.rules;
-        let result =
-            fastpath.subnets.keep_guard(&rules.subnets, &rules.vips, &fastpath.firewall.routing).await;
+        let result = fastpath
+            .subnets
+            .keep_guard(&rules.subnets, &rules.nat.reserved, &fastpath.firewall.routing)
+            .await;
         problems.set(Component::SubnetGuard, result.err());
+    }
+    if is_due(changed) && problems.of(Component::SubnetGuard).is_none() {
+        let found = fastpath.subnets.diverted(&desired.local.rules.subnets, &fastpath.firewall.routing).await;
+        problems.set(Component::OtherRoutingRules, found.unwrap_or_else(|error| vec![error.into()]));
     }
 }
 

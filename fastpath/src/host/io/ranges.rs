@@ -1,0 +1,93 @@
+//! The routes that keep packets for containers off the default route.
+//!
+//! ```text
+//! <range> dev <bridge> src <its address>                 the kernel's, if the host has an address
+//! <range> dev <bridge> src <DNS server> metric <ours>    lets queries pass `rp_filter` without one
+//! unreachable <range> metric <ours + 1>                  outlasts the bridge and the router
+//! ```
+//!
+//! They are in the main table, because a single routing rule slows every lookup of the host down.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::net::Ipv4Addr;
+
+use futures_util::TryStreamExt as _;
+use ipnet::IpNet;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::RouteMessageBuilder;
+
+use crate::error::Error;
+use crate::host::Needs;
+use crate::io::netlink::{Kernel, all, ask};
+use crate::io::routes::destination;
+use crate::io::sys;
+use crate::names::BridgeName;
+use crate::pipeline::{BRIDGE_BITS, route_marks_of};
+use crate::vip::io::routes::family;
+
+/// Whether this is one of the routes with our metric.
+pub(super) fn is_ours(route: &RouteMessage, bridge: &BridgeName) -> bool {
+    route.attributes.iter().any(|attribute| {
+        matches!(attribute, RouteAttribute::Priority(metric) if metric & BRIDGE_BITS == route_marks_of(bridge))
+    })
+}
+
+/// Adds the routes that are missing.
+pub(super) async fn add(kernel: &Kernel, needs: &Needs) -> Result<(), Error> {
+    let metric = route_marks_of(&needs.bridge);
+    for range in &needs.ranges {
+        create(kernel, *range, route(*range, RouteType::Unreachable, metric + 1)).await?;
+    }
+    let Some(name_server) = needs.name_server else { return Ok(()) };
+    let Ok(bridge) = sys::index(kernel.socket()?, needs.bridge.as_str()) else { return Ok(()) };
+    for range in needs.ranges.iter().filter(|range| range.addr().is_ipv4()) {
+        let mut route = route(*range, RouteType::Unicast, metric);
+        route.attributes.push(RouteAttribute::Oif(bridge));
+        route.attributes.push(RouteAttribute::PrefSource(name_server.into()));
+        create(kernel, *range, route).await?;
+    }
+    Ok(())
+}
+
+/// Removes the routes of all other ranges than these. This dumps all routes of the host.
+pub(super) async fn retain(
+    kernel: &Kernel,
+    bridge: &BridgeName,
+    ranges: &BTreeSet<IpNet>,
+) -> Result<(), Error> {
+    let mut query = RouteMessageBuilder::<Ipv4Addr>::new().build();
+    query.header.address_family = AddressFamily::Unspec;
+    let is_obsolete = |route: &RouteMessage| {
+        ready(is_ours(route, bridge) && destination(route).is_some_and(|range| !ranges.contains(&range)))
+    };
+    let dump = || kernel.handle.route().get(query.clone()).execute().try_filter(is_obsolete);
+    for route in all("routes", "list", dump).await? {
+        let request = kernel.send(RouteNetlinkMessage::DelRoute(route), NLM_F_ACK);
+        ask("route of a container range", "remove", request).await?;
+    }
+    Ok(())
+}
+
+fn route(range: IpNet, kind: RouteType, metric: u32) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = family(range.addr().is_ipv4());
+    route.header.destination_prefix_length = range.prefix_len();
+    route.header.table = RouteHeader::RT_TABLE_MAIN;
+    // systemd-networkd deletes the routes of every other protocol.
+    route.header.protocol = RouteProtocol::Kernel;
+    route.header.kind = kind;
+    route.attributes.push(RouteAttribute::Destination(range.network().into()));
+    route.attributes.push(RouteAttribute::Priority(metric));
+    route
+}
+
+async fn create(kernel: &Kernel, range: IpNet, route: RouteMessage) -> Result<(), Error> {
+    let request = kernel.send(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_EXCL | NLM_F_ACK);
+    match ask(&format!("route to {range}"), "add", request).await {
+        Err(error) if !error.is(&[libc::EEXIST]) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}

@@ -1,0 +1,285 @@
+//! Every hook, priority, mark, conntrack label and routing rule of Weft, in the order in which a
+//! packet meets them. `docs/reference/host.md` is generated from this file.
+//!
+//! The kernel runs all `nat` chains of a hook together, at priority -100 or 100. Their own
+//! priorities order them only among each other.
+
+use weft_nftables::builder::Hook;
+use weft_nftables::{Chain, CtKey, Expression, Family, Meta, Rule};
+
+use crate::names::{BridgeName, stable_hash};
+
+/// Where one of Weft's base chains is attached.
+#[derive(Debug, Clone, Copy)]
+pub struct BaseChain {
+    /// The family of its table.
+    pub family: Family,
+    /// The purpose in its [table's name](crate::names::table_name).
+    pub table: &'static str,
+    /// Its hook.
+    pub hook: Hook,
+    /// `filter`, `nat` or `route`.
+    pub kind: &'static str,
+    /// Lower priorities run first.
+    pub priority: i32,
+    /// What it does.
+    pub summary: &'static str,
+}
+
+macro_rules! base_chains {
+    ($($name:ident = $family:ident $table:literal, $hook:ident $kind:ident $priority:literal,
+        $summary:literal;)+) => {
+        $(pub(crate) const $name: BaseChain = BaseChain {
+            family: Family::$family,
+            table: $table,
+            hook: Hook::$hook,
+            kind: stringify!($kind),
+            priority: $priority,
+            summary: $summary,
+        };)+
+
+        /// The base chains of the bridge and IP families.
+        pub const BASE_CHAINS: &[BaseChain] = &[$($name),+];
+    };
+}
+
+/// Declares some constants, and a public list of their values and summaries.
+macro_rules! numbers {
+    ($(#[$doc:meta])* $list:ident: $kind:ty; $($name:ident = $value:expr, $summary:literal;)+) => {
+        $(pub(crate) const $name: $kind = $value;)+
+
+        $(#[$doc])*
+        pub const $list: &[($kind, &str)] = &[$(($name, $summary)),+];
+    };
+}
+
+/// The priority of native routing's two `netdev` chains, which come first and last of all.
+pub const NATIVE_PRIORITY: i32 = 0;
+/// `NF_NETDEV_INGRESS` on the NIC, and `NF_NETDEV_EGRESS` on the VXLAN device.
+pub(crate) const NATIVE_ARRIVE: u32 = 0;
+pub(crate) const NATIVE_LEAVE: u32 = 1;
+
+base_chains! {
+    // A frame arrives on a port of a bridge. These chains run before `br_netfilter` (priority -1
+    // or 0), which may divert it to the IP stack.
+    PORTS_IN = Bridge "", Prerouting filter -300,
+        "Anti-spoofing and rate limits; marks frames from the overlay for this host";
+    SECONDARY_FRAMES = Bridge "other", Prerouting filter -300,
+        "Checks containers' ports on other bridges";
+    UNKNOWN_PORTS = Bridge "unknown", Prerouting filter -300,
+        "Checks the ports on Docker's gateway bridge that the router has not found yet";
+    PERMITS_IN = Bridge "permit", Prerouting filter -290,
+        "Silences containers whose policies are not in effect yet";
+    POLICY_FRAMES_IN = Bridge "policy", Prerouting filter -200,
+        "Policies for frames on containers' other ports";
+    PORTS_TO_HOST = Bridge "", Input filter -300,
+        "Limits DNS queries, and drops link-local frames";
+    POLICY_FRAMES = Bridge "policy", Forward filter -200,
+        "Policies for broadcasts and for frames that are not IP";
+
+    // A packet enters the IP stack. Conntrack has priority -200, and ordinary DNAT has -100.
+    FILTER_PREROUTING = Inet "", Prerouting filter -300,
+        "Drops loopback addresses from containers";
+    SECONDARY_PACKETS = Inet "other", Prerouting filter -300,
+        "Keeps containers' other interfaces from the mesh ports";
+    GATEWAY_PERMITS_IN = Inet "permit", Prerouting filter -290,
+        "Permits, by address on Docker's gateway bridge";
+    CONNTRACK_LIMITS = Inet "limits", Prerouting filter -190,
+        "Limits each container's conntrack entries";
+    OVERLAY_LABEL = Inet "", Prerouting filter -180,
+        "Turns the mark of the overlay into a label, before other programs change marks";
+    RESERVED_IN = Inet "ports", Prerouting nat -199,
+        "Keeps all other DNAT off the router's ports";
+    SLEEVE_VIPS_IN = Inet "viasleeve", Prerouting nat -102,
+        "DNAT from VIPs to all backends, while the router runs";
+    VIPS_IN = Inet "published", Prerouting nat -101,
+        "DNAT from VIPs, before other programs' ports on all addresses";
+    HOST_PORTS_IN = Inet "ports", Prerouting nat -99,
+        "DNAT from published ports, after kube-proxy's services";
+    EGRESS_MARK = Inet "egress", Prerouting filter -90,
+        "Marks packets for the owner of their egress IP";
+    ROUTE_MARK = Inet "subnets", Prerouting filter -89,
+        "Marks packets for their announcer, which overrides an egress IP";
+
+    // It is for this host.
+    FILTER_INPUT = Inet "", Input filter -300,
+        "Admits VXLAN only from peers; closes the mesh ports and an unexposed host to containers";
+    CLOSED_VIPS = Inet "published", Input filter 0,
+        "Closes the ports of a VIP that are not published";
+    POLICY_INPUT = Inet "policy", Input filter 0,
+        "Policies for containers' addresses on other bridges";
+    POLICY_TO_HOST = Inet "policy", Input filter 110,
+        "Egress policies towards the host, after IPVS has taken its services at 99";
+
+    // Or it is forwarded.
+    FILTER_FORWARD = Inet "", Forward filter -300,
+        "Decides what enters and leaves the overlay through this host";
+    POLICY_FORWARD = Inet "policy", Forward filter 0,
+        "Network policies";
+    NOT_A_ROUTER = Inet "forwarding", Forward filter 0,
+        "Forwards nothing between NICs while `ip_forward` is 0";
+    ROUTE_FORWARD = Inet "subnets", Forward filter 0,
+        "Keeps this host's subnets on their own NICs";
+
+    // Or this host sends it.
+    RESERVED_OUT = Inet "ports", Output nat -199,
+        "Keeps all other DNAT off the mesh ports";
+    SLEEVE_VIPS_OUT = Inet "viasleeve", Output nat -102,
+        "DNAT from VIPs to all backends, while the router runs";
+    VIPS_OUT = Inet "published", Output nat -101,
+        "DNAT from VIPs";
+    HOST_PORTS_OUT = Inet "ports", Output nat -99,
+        "DNAT from published ports";
+    ROUTE_REPLIES = Inet "subnets", Output route -89,
+        "Returns replies the way their connection came";
+    POLICY_OUTPUT = Inet "policy", Output filter 0,
+        "Policies for what the host and IPVS send";
+    EGRESS_REDIRECTS = Inet "egress", Output filter 0,
+        "Suppresses ICMP redirects to containers";
+    NIC_REDIRECTS = Inet "forwarding", Output filter 0,
+        "Suppresses ICMP redirects on NICs";
+
+    // It leaves the IP stack. Ordinary SNAT has priority 100.
+    GATEWAY_PERMITS_OUT = Inet "permit", Postrouting filter -290,
+        "Permits, by address on Docker's gateway bridge";
+    INVALID = Inet "invalid", Postrouting filter 0,
+        "Drops invalid packets, which NAT cannot translate";
+    ROUTE_SNAT = Inet "subnets", Postrouting nat 98,
+        "Masquerades towards routed subnets";
+    EGRESS_SNAT = Inet "egress", Postrouting nat 99,
+        "SNAT to an egress IP";
+    HOST_PORT_HAIRPIN = Inet "ports", Postrouting nat 100,
+        "Masquerades hairpin connections to published ports";
+    VIP_HAIRPIN = Inet "published", Postrouting nat 100,
+        "Masquerades hairpin connections to VIPs";
+    MASQUERADE4 = Ipv4 "", Postrouting nat 100,
+        "Masquerades between containers and external networks";
+    MASQUERADE6 = Ipv6 "", Postrouting nat 100,
+        "The same for IPv6";
+    EGRESS_UNMARK = Inet "egress", Postrouting filter 110,
+        "Clears the mark, which would also route the VXLAN packet";
+    ROUTE_UNMARK = Inet "subnets", Postrouting filter 110,
+        "The same, and drops replies that have no route into the overlay";
+
+    // A frame leaves by a port of a bridge.
+    PORTS_OUT = Bridge "", Postrouting filter -300,
+        "Keeps flooded frames from the wrong ports";
+    PERMITS_OUT = Bridge "permit", Postrouting filter -290,
+        "Delivers nothing to containers whose policies are not in effect yet";
+}
+
+numbers! {
+    /// The priorities of routing rules. They precede those of VPNs, which would take all traffic.
+    ROUTING_RULES: u32;
+    RULE_FROM_CONTAINERS = 676, "Packets from containers skip the next rule";
+    RULE_REVERSE_PATH = 677, "`rp_filter` ignores the announcer's mark on a machine's packet";
+    RULE_MARKED = 678, "A marked packet goes to its announcer, or to the owner of its egress IP";
+    RULE_BYPASS = 679, "The mesh, the API server and replies to a NIC skip the next rule";
+    RULE_GUARD = 680, "All else for a remote subnet goes into the overlay, or nowhere";
+    RULE_END = 681, "Does nothing; the host's own rules follow";
+}
+
+numbers! {
+    /// The packet marks. A dropped packet is also marked, with a hash of the reason.
+    MARKS: u32;
+    MARK_FROM_OVERLAY = 0x7300_0000, "A frame for this host has arrived on an uplink";
+    MARK_UNDERLAY = 0x7400_0000, "The packet takes the host's own routes, even to a remote subnet";
+    MARKS_OF_ROUTES = 0x7600_0000, "Plus bridge and announcer: a subnet route, and its table";
+    MARKS_OF_EGRESS = 0x7700_0000, "Plus bridge and address: an egress IP, and its table";
+}
+
+/// The top four bits of the conntrack marks that cache the verdicts of policies.
+pub const VERDICT_MARKS: u32 = 0x7000_0000;
+
+/// Each conntrack label below this stands for the announcer through which a connection came.
+pub const ANNOUNCER_LABELS: u16 = 96;
+
+numbers! {
+    /// The other conntrack labels.
+    LABELS: Label;
+    FROM_OVERLAY = Label(123), "The connection came from another host, through the overlay";
+    BY_NIC = Label(124), "It came from a remote subnet, by a NIC";
+    BY_ANNOUNCER = Label(125), "It came from a routed subnet, through the overlay";
+    HAIRPIN = Label(126), "It is masqueraded, so that its replies pass the DNAT";
+    MIDSTREAM = Label(127), "Policies picked it up in mid-stream";
+}
+
+impl BaseChain {
+    /// Returns the chain with these rules, and the policy `accept`.
+    pub(crate) fn with(self, rules: Vec<Rule>) -> Chain {
+        self.hook.chain(self.kind, self.priority, rules)
+    }
+}
+
+/// One of the 128 label bits of a conntrack entry.
+#[derive(Debug, Clone, Copy)]
+pub struct Label(pub u16);
+
+impl Label {
+    pub(crate) fn set(self) -> Vec<Expression> {
+        vec![Expression::Value(self.bits()), Expression::SetCt(CtKey::Labels)]
+    }
+
+    pub(crate) fn is_set(self) -> Vec<Expression> {
+        vec![Expression::Ct(CtKey::Labels), Expression::Masked(self.bits()), Expression::IsNot(vec![0; 16])]
+    }
+
+    pub(crate) fn is_unset(self) -> Vec<Expression> {
+        vec![Expression::Ct(CtKey::Labels), Expression::Masked(self.bits()), Expression::Is(vec![0; 16])]
+    }
+
+    fn bits(self) -> Vec<u8> {
+        (1_u128 << self.0).to_le_bytes().into()
+    }
+}
+
+/// The bits of a mark that say what it is for, and on which bridge.
+pub(crate) const BRIDGE_BITS: u32 = 0xffff_0000;
+
+/// Returns the 16-bit prefix of a bridge's marks for egress IPs. It is also the metric of its VIPs.
+pub(crate) fn marks_of(bridge: &BridgeName) -> u32 {
+    MARKS_OF_EGRESS | hash_of(bridge)
+}
+
+/// Returns the 16-bit prefix of a bridge's marks for routed subnets. The metrics of the routes that
+/// guard its ranges have it too.
+pub(crate) fn route_marks_of(bridge: &BridgeName) -> u32 {
+    MARKS_OF_ROUTES | hash_of(bridge)
+}
+
+/// Returns the second byte of a bridge's marks, which lets two clusters share a host.
+fn hash_of(bridge: &BridgeName) -> u32 {
+    u32::from(stable_hash(bridge.as_str().as_bytes()).to_be_bytes()[1]) << 16
+}
+
+/// Matches packets whose mark has this 16-bit prefix.
+pub(crate) fn has_mark(prefix: u32) -> Vec<Expression> {
+    let bits = Expression::Masked(BRIDGE_BITS.to_ne_bytes().into());
+    vec![Expression::Meta(Meta::Mark), bits, Expression::Is(prefix.to_ne_bytes().into())]
+}
+
+pub(crate) fn is_mark(mark: u32) -> Vec<Expression> {
+    Expression::Meta(Meta::Mark).is(mark.to_ne_bytes())
+}
+
+pub(crate) fn set_mark(mark: u32) -> Vec<Expression> {
+    vec![Expression::Value(mark.to_ne_bytes().into()), Expression::SetMark]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_chains_of_a_hook_are_listed_in_the_order_in_which_they_run() {
+        let place = |chain: &BaseChain| (chain.family == Family::Bridge, chain.hook);
+        let turn = |chain: &BaseChain| match (chain.kind, chain.hook) {
+            ("nat", Hook::Postrouting) => (100, chain.priority),
+            ("nat", _) => (-100, chain.priority),
+            _ => (chain.priority, 0),
+        };
+        for chains in BASE_CHAINS.chunk_by(|one, other| place(one) == place(other)) {
+            assert!(chains.is_sorted_by_key(turn), "{chains:#?}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The routing rules around the guard's table.
+//!
+//! ```text
+//! 676:  from <range> goto 678                                        only on an announcer
+//! 677:  to <own subnet> fwmark <announcer> iif <bridge> goto 680     only on an announcer
+//! 678:  fwmark <announcer> lookup <its table>                        see `vip::io::routes`
+//! 679:  fwmark <underlay> goto 681
+//! 679:  iif lo ipproto udp sport 6783 goto 681                       and the other mesh ports
+//! 680:  lookup <guard>
+//! 681:  nop
+//! ```
+//!
+//! `goto` lets the host's own rules apply to the mesh, which `lookup main` would skip. Every rule
+//! also names the guard's table, by which a router recognises the rules of its bridge.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::route::RouteProtocol;
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+
+use crate::names::BridgeName;
+use crate::nat::{HostPort, Reserved};
+use crate::pipeline::{
+    BRIDGE_BITS, MARK_UNDERLAY, RULE_BYPASS, RULE_END, RULE_FROM_CONTAINERS, RULE_GUARD, RULE_MARKED,
+    RULE_REVERSE_PATH, route_marks_of,
+};
+use crate::subnets::SubnetRoutes;
+use crate::vip::io::routes::family;
+
+/// A routing rule. Rules sort in the order in which they are added.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RoutingRule {
+    action: Action,
+    priority: u32,
+    is_ipv4: bool,
+    from: Option<IpNet>,
+    to: Option<IpNet>,
+    interface: Option<String>,
+    mark: Option<u32>,
+    mask: Option<u32>,
+    protocol: Option<u8>,
+    source_port: Option<u16>,
+    destination_port: Option<u16>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Action {
+    #[default]
+    Nop,
+    Goto(u32),
+    Lookup,
+}
+
+/// Returns the rules of one IP version.
+pub(super) fn wanted(
+    is_ipv4: bool,
+    subnets: &SubnetRoutes,
+    ports: &Reserved,
+    bridge: &BridgeName,
+) -> Vec<RoutingRule> {
+    let rule = |priority, action| RoutingRule { action, priority, is_ipv4, ..RoutingRule::default() };
+    let bypass = || rule(RULE_BYPASS, Action::Goto(RULE_END));
+    let own = |port: &HostPort| RoutingRule {
+        interface: Some("lo".to_owned()),
+        protocol: Some(port.protocol as u8),
+        ..bypass()
+    };
+
+    let mut rules = vec![
+        rule(RULE_GUARD, Action::Lookup),
+        rule(RULE_END, Action::Nop),
+        RoutingRule { mark: Some(MARK_UNDERLAY), mask: Some(u32::MAX), ..bypass() },
+    ];
+    for port in &ports.mesh {
+        rules.push(RoutingRule { source_port: Some(port.port), ..own(port) });
+        rules.push(RoutingRule { destination_port: Some(port.port), ..own(port) });
+    }
+    for server in &subnets.bypass {
+        let to = server.address.map(IpNet::from);
+        rules.push(RoutingRule { to, destination_port: Some(server.port), ..own(server) });
+    }
+    // `rp_filter` needs the ports of the servers' replies. The kernel reads them only if a rule
+    // without `iif lo` asks for a protocol: see `fib_rule_requires_fldissect`.
+    if is_ipv4 && let Some(server) = subnets.bypass.first() {
+        rules.push(RoutingRule { protocol: Some(server.protocol as u8), ..rule(RULE_BYPASS, Action::Nop) });
+    }
+    // With `src_valid_mark`, `rp_filter` looks a machine's address up with its packet's mark, and
+    // would find the announcer. Only containers really send to a subnet of this host with such a mark.
+    if is_ipv4 && subnets.admitted().next().is_some() {
+        let skip = || rule(RULE_FROM_CONTAINERS, Action::Goto(RULE_MARKED));
+        rules.extend(subnets.ranges.iter().map(|range| RoutingRule { from: Some(*range), ..skip() }));
+        rules.extend(subnets.admitted().map(|subnet| RoutingRule {
+            to: Some(subnet),
+            interface: Some(bridge.to_string()),
+            mark: Some(route_marks_of(bridge)),
+            mask: Some(BRIDGE_BITS),
+            ..rule(RULE_REVERSE_PATH, Action::Goto(RULE_GUARD))
+        }));
+    }
+    rules.retain(|rule| rule.from.or(rule.to).is_none_or(|network| network.addr().is_ipv4() == is_ipv4));
+    // The kernel refuses the highest port in a rule.
+    rules.retain(|rule| rule.source_port.or(rule.destination_port) != Some(u16::MAX));
+    rules
+}
+
+impl RoutingRule {
+    pub(super) fn read(message: &RuleMessage) -> Self {
+        let header = &message.header;
+        let network = |address: &IpAddr, length| IpNet::new(*address, length).ok();
+        let mut rule = Self { is_ipv4: header.family == AddressFamily::Inet, ..Self::default() };
+        if header.action == RuleAction::ToTable {
+            rule.action = Action::Lookup;
+        }
+        for attribute in &message.attributes {
+            match attribute {
+                RuleAttribute::Goto(target) => rule.action = Action::Goto(*target),
+                RuleAttribute::Priority(priority) => rule.priority = *priority,
+                RuleAttribute::Source(address) => rule.from = network(address, header.src_len),
+                RuleAttribute::Destination(address) => rule.to = network(address, header.dst_len),
+                RuleAttribute::Iifname(name) => rule.interface = Some(name.clone()),
+                RuleAttribute::FwMark(mark) => rule.mark = Some(*mark),
+                RuleAttribute::FwMask(mask) => rule.mask = Some(*mask),
+                RuleAttribute::IpProtocol(protocol) => rule.protocol = Some((*protocol).into()),
+                RuleAttribute::SourcePortRange(ports) => rule.source_port = Some(ports.start),
+                RuleAttribute::DestinationPortRange(ports) => rule.destination_port = Some(ports.start),
+                _ => {}
+            }
+        }
+        rule
+    }
+
+    pub(super) fn message(&self, table: u32) -> RuleMessage {
+        let mut message = RuleMessage::default();
+        let only = |port| RulePortRange { start: port, end: port };
+        let (action, target) = match self.action {
+            Action::Nop => (RuleAction::Nop, None),
+            Action::Goto(target) => (RuleAction::Goto, Some(target)),
+            Action::Lookup => (RuleAction::ToTable, None),
+        };
+        message.header.family = family(self.is_ipv4);
+        message.header.action = action;
+        message.header.src_len = self.from.map_or(0, |from| from.prefix_len());
+        message.header.dst_len = self.to.map_or(0, |to| to.prefix_len());
+        let attributes = [
+            Some(RuleAttribute::Priority(self.priority)),
+            Some(RuleAttribute::Table(table)),
+            // systemd-networkd deletes the rules of every other protocol.
+            Some(RuleAttribute::Protocol(RouteProtocol::Kernel)),
+            target.map(RuleAttribute::Goto),
+            self.from.map(|from| RuleAttribute::Source(from.addr())),
+            self.to.map(|to| RuleAttribute::Destination(to.addr())),
+            self.interface.clone().map(RuleAttribute::Iifname),
+            self.mark.map(RuleAttribute::FwMark),
+            self.mask.map(RuleAttribute::FwMask),
+            self.protocol.map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
+            self.source_port.map(only).map(RuleAttribute::SourcePortRange),
+            self.destination_port.map(only).map(RuleAttribute::DestinationPortRange),
+        ];
+        message.attributes = attributes.into_iter().flatten().collect();
+        message
+    }
+}

@@ -1,0 +1,64 @@
+//! The reference page about the packet path, from [`weft_fastpath::pipeline`].
+
+use weft_fastpath::BridgeName;
+use weft_fastpath::names::table_name;
+use weft_fastpath::pipeline::{
+    ANNOUNCER_LABELS, BASE_CHAINS, BaseChain, LABELS, MARKS, NATIVE_PRIORITY, ROUTING_RULES, VERDICT_MARKS,
+};
+
+pub(super) fn page() -> String {
+    let chains: String = BASE_CHAINS.iter().map(chain).collect();
+    let rules = rows(ROUTING_RULES, u32::to_string);
+    let marks = rows(MARKS, |mark| format!("`{mark:#x}`"));
+    let labels = rows(LABELS, |label| label.0.to_string());
+    format!(
+        "
+A host has only the parts that its features need. `weft reset` removes them. The names are those for
+the bridge `weft`.
+
+## nftables
+
+The base chains, in the order in which a packet meets them. The kernel runs all `nat` chains of a
+hook together, at priority -100 or 100.
+
+| Table | Hook | Type | Priority | What it does |
+|---|---|---|--:|---|
+{chains}
+Native routing adds two `netdev` chains with priority {NATIVE_PRIORITY}: ingress on the NIC, and egress on the VXLAN
+device. Where the `FORWARD` chain of iptables would drop the bridge's traffic, Weft adds rules to it.
+
+## Routing
+
+The main table has two routes for the container range, with metrics that begin with `0x76`: one to
+the bridge, and an `unreachable` one that outlasts it. Routed subnets and egress IPs add these rules:
+
+| Priority | What it does |
+|--:|---|
+{rules}
+With routed subnets, a NIC with a strict `rp_filter` gets `src_valid_mark`.
+
+## Packet marks
+
+| Mark | Meaning |
+|---|---|
+{marks}
+## Conntrack
+
+Policies cache their verdicts in the marks from `{VERDICT_MARKS:#x}` on, unless another program has set one.
+
+| Label | Meaning |
+|--:|---|
+| below {ANNOUNCER_LABELS} | The announcer through which the connection came |
+{labels}"
+    )
+}
+
+fn chain(BaseChain { family, table, hook, kind, priority, summary }: &BaseChain) -> String {
+    let table = table_name(table, &BridgeName::default());
+    let hook = format!("{hook:?}").to_lowercase();
+    format!("| `{family} {table}` | {hook} | {kind} | {priority} | {summary} |\n")
+}
+
+fn rows<T>(numbers: &[(T, &str)], show: fn(&T) -> String) -> String {
+    numbers.iter().map(|(number, summary)| format!("| {} | {summary} |\n", show(number))).collect()
+}

@@ -1,0 +1,193 @@
+//! Subnet routes apply to the hosts themselves, except where that would cut a host off.
+//!
+//! ```text
+//!   segment 0 ── east1 ── internet, without NAT ── west1 ── segment 1 ── machine
+//! ```
+
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+
+use anyhow::{Result, ensure};
+use weft_api::{Client, Request};
+use weft_tests::host::{cluster, first_address};
+use weft_tests::problems::{Code, follow_remedy, wait_problem};
+use weft_tests::traffic::{ECHO_PORT, Echo, reaches, tcp_round_trip, wait_reaches};
+use weft_tests::wan::{Edge, Wan};
+use weft_tests::{Container, Fabric, Host, deadline, scenario};
+
+use super::sites::watch_leaks;
+use super::{SOON, machine, wait_routes};
+use crate::policy_gaps::shell;
+
+const EAST: &str = "10.99.0.0/24";
+const WEST: &str = "10.99.1.0/24";
+/// Prints what Weft changes on a host apart from interfaces and nftables.
+const ROUTING: &str = "ip rule; ip -4 route show table all | sort; sysctl net.ipv4.conf.eth0.src_valid_mark";
+
+struct Sites {
+    east: Host,
+    west: Host,
+    /// A machine in the west, whose default route is the internet.
+    far: Container,
+    /// The output of [`ROUTING`] on east1 without Weft.
+    pristine: String,
+    _wan: Wan,
+}
+
+impl Sites {
+    /// Both gateways announce their LANs, but west1 is a member, and awaits its approval.
+    fn new(fabric: &Fabric) -> Result<Self> {
+        let hosts = [fabric.host_on("east1", &[0])?, fabric.host_on("west1", &[1])?];
+        let wan = Wan::new(fabric, &hosts)?;
+        wan.set_edge(1, Edge::Public)?;
+        let [mut east, mut west] = hosts;
+        shell(&east, "sysctl -w net.ipv4.conf.default.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1")?;
+        let pristine = shell(&east, ROUTING)?;
+        east.init(&["--site=east", "--gateway", "--routed-subnets", EAST])?;
+        west.join(&east, &["--site=west", "--gateway", "--routed-subnets", WEST])?;
+        wait_routes(&west, &[EAST])?;
+        let far = machine(fabric, 1, Ipv4Addr::new(10, 99, 1, 254))?;
+        Ok(Self { east, west, far, pristine, _wan: wan })
+    }
+
+    fn approve(&self) -> Result<()> {
+        self.east.expect(&["route", WEST, "west1"])?;
+        deadline::until_true("east1 has the route", SOON, || {
+            Ok(self.east.netns().ip("route get 10.99.1.200")?.contains("dev weft"))
+        })?;
+        wait_reaches(self.east.netns(), self.far.address(), SOON).map(drop)
+    }
+}
+
+fn passes(mut from: &TcpStream, mut to: &TcpStream) -> Result<()> {
+    from.write_all(b"?")?;
+    to.set_read_timeout(Some(SOON))?;
+    Ok(to.read_exact(&mut [0])?)
+}
+
+#[test]
+fn a_session_by_a_nic_survives_a_new_route_and_the_loss_of_its_announcer() -> Result<()> {
+    scenario(|fabric| {
+        let sites = Sites::new(fabric)?;
+        let listener = sites.east.netns().run(|| Ok(TcpListener::bind((sites.east.address(), 22))?))?;
+        let connect =
+            || sites.far.netns().run(|| Ok(TcpStream::connect_timeout(&listener.local_addr()?, SOON)?));
+        let client = connect()?;
+        let (server, _) = listener.accept()?;
+
+        sites.approve()?;
+        passes(&server, &client)?;
+        passes(&client, &server)?;
+
+        sites.west.expect(&["reset", "--force"])?;
+        wait_routes(&sites.east, &[EAST])?;
+        passes(&server, &client)?;
+        connect()?;
+
+        sites.east.expect(&["reset", "--force"])?;
+        let routing = shell(&sites.east, ROUTING)?;
+        ensure!(routing == sites.pristine, "a reset has left\n{routing}");
+        Ok(())
+    })
+}
+
+#[test]
+fn without_router_rules_and_bridge_only_the_api_server_is_reached() -> Result<()> {
+    scenario(|fabric| {
+        let mut sites = Sites::new(fabric)?;
+        let far = sites.far.address();
+        let _api_server = Echo::start(sites.far.netns())?;
+        let addresses = vec![SocketAddr::from((far, ECHO_PORT))];
+        Client::new(sites.east.socket()).call(&Request::SetApiServers { addresses })?;
+        sites.approve()?;
+        // The next router must know the API server by itself.
+        sites.east.terminate()?;
+        sites.east.launch(&[])?;
+        sites.east.wait_ready()?;
+
+        sites.east.kill()?;
+        shell(&sites.east, "nft flush ruleset; conntrack -F; ip link del weft")?;
+        let has_leaked = watch_leaks(fabric)?;
+        for address in ["10.99.1.200", "10.32.0.77"] {
+            ensure!(sites.east.netns().ip(&format!("route get {address}")).is_err(), "{address} has a route");
+        }
+        ensure!(!matches!(reaches(sites.east.netns(), far), Ok(true)) && !has_leaked()?);
+        ensure!(tcp_round_trip(sites.east.netns(), far, b"?")? == b"?");
+
+        sites.east.launch(&[])?;
+        wait_reaches(sites.east.netns(), far, SOON).map(drop)
+    })
+}
+
+#[test]
+fn a_gateway_returns_although_the_name_of_its_peer_does_not_resolve() -> Result<()> {
+    scenario(|fabric| {
+        let mut sites = Sites::new(fabric)?;
+        sites.approve()?;
+        // East cannot dial a site behind NAT, so west has to remember the address.
+        sites.west.terminate()?;
+        shell(
+            &sites.west,
+            "nft 'table ip nat { chain in { type filter hook input priority 0; iifname eth1 ct state new drop; }; }'; conntrack -F",
+        )?;
+        sites.west.launch(&["quic://east1.invalid"])?;
+        wait_reaches(sites.east.netns(), sites.far.address(), SOON).map(drop)
+    })
+}
+
+#[test]
+fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<()> {
+    scenario(|fabric| {
+        let Sites { east, west, far, .. } = &Sites::new(fabric)?;
+        let status =
+            east.wait_status("it has an address", SOON, |status| status["exposed"][0].is_string())?;
+        let bridge = first_address(status["exposed"][0].as_str().unwrap_or_default())?;
+        let mut app = fabric.container("app")?;
+        west.attach(&mut app)?;
+        wait_reaches(east.netns(), app.address(), SOON)?;
+        ensure!(!reaches(app.netns(), bridge)? && !reaches(west.netns(), bridge)?);
+        east.expect(&["expose"])?;
+        wait_reaches(west.netns(), bridge, SOON)?;
+
+        far.netns().ip(&format!("route add 10.32.0.0/12 via {}", west.address()))?;
+        ensure!(!reaches(far.netns(), app.address())?);
+        east.expect(&["route", WEST, "west1"])?;
+        wait_reaches(far.netns(), app.address(), SOON).map(drop)
+    })
+}
+
+#[test]
+fn a_vpn_that_diverts_a_subnet_is_reported_and_the_command_helps() -> Result<()> {
+    scenario(|fabric| {
+        let sites = Sites::new(fabric)?;
+        sites.approve()?;
+        shell(&sites.east, "ip route add default via 10.99.0.254 table 51820")?;
+        shell(
+            &sites.east,
+            "ip rule add not fwmark 51820 table 51820; ip rule add table main suppress_prefixlength 0",
+        )?;
+        sites.east.wait_status("only the subnet is diverted", SOON, |status| {
+            status["problems"][0]["subject"] == WEST && status["problems"][1].is_null()
+        })?;
+        follow_remedy(&sites.east, Code::RouteDiverted)?;
+        sites.approve()
+    })
+}
+
+#[test]
+fn the_next_vlan_of_a_site_does_not_depend_on_its_announcer() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = [fabric.host("host1")?, fabric.host("host2")?, fabric.host_on("database", &[1])?];
+        fabric.route(&hosts)?;
+        cluster(&mut hosts[..2], &[])?;
+        let [announcer, neighbour, database] = &mut hosts;
+        announcer.terminate()?;
+        announcer.launch(&["--routed-subnets", WEST])?;
+        wait_routes(neighbour, &[WEST])?;
+        announcer.kill()?;
+        neighbour.terminate()?;
+        neighbour.launch(&[])?;
+        wait_problem(neighbour, Code::PeerUnreachable)?;
+        wait_reaches(neighbour.netns(), database.address(), SOON).map(drop)
+    })
+}
