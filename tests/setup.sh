@@ -199,7 +199,7 @@ unpack() { # DIRECTORY FILE PACKAGE...
 # and tests run them in namespaces of their own (support/system.rs, support/unpacked.rs).
 if [ "$part" = test-all ] && command -v apt-get >/dev/null; then
   unpack /opt/weft-tests/system usr/sbin/firewalld firewalld ufw network-manager systemd udev dbus-daemon
-  unpack /opt/weft-tests/lan usr/sbin/keepalived keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools
+  unpack /opt/weft-tests/lan usr/sbin/sshd openssh-server openssh-client keepalived dnsmasq-base avahi-daemon mdns-scan cyclonedds-tools
 fi
 
 # Installs a tool from conda-forge, and links it into Cargo's directory of binaries. Fails without micromamba.

@@ -111,6 +111,8 @@ pub(crate) struct Containers {
     has_seen_links: bool,
     /// Whether the cluster requires a secret.
     is_encrypted: bool,
+    /// Whether containers reach routed subnets through the bridge address.
+    is_next_hop: bool,
     changes: Changes,
 }
 
@@ -151,6 +153,7 @@ impl Containers {
             retired: BTreeMap::new(),
             retry_replacement_at: None,
             has_seen_links: false,
+            is_next_hop: false,
             changes: Changes { any: true, ..Changes::default() },
         }
     }
@@ -194,11 +197,11 @@ impl Containers {
     pub(crate) fn announced(&self) -> BTreeMap<MacAddr, Endpoint> {
         let endpoint = |nets: &[Ipv4Net], is_pinned| {
             let addresses = self.settings.with_ipv6(nets).iter().map(IpNet::addr).collect();
-            Endpoint { addresses, moves: 0, attached: true, is_pinned }
+            Endpoint { addresses, attached: true, is_pinned, ..Endpoint::default() }
         };
         let containers = self.connected().map(|one| (one.mac, endpoint(&one.addresses, one.spoof_check)));
-        let host =
-            self.host.gateway().map(|_| (self.settings.bridge_mac(), endpoint(&self.host.exposed, true)));
+        let host = Endpoint { is_exposed: !self.is_hidden(), ..endpoint(&self.host.exposed, true) };
+        let host = self.host.gateway().map(|_| (self.settings.bridge_mac(), host));
         containers.chain(host).collect()
     }
 
@@ -245,7 +248,7 @@ impl Containers {
         if has_identity || request.attachment.named_at.is_none() {
             request.attachment.mark_named(self.clock.at(now));
         }
-        let link = request.link(&self.host, self.mtu(), &settings);
+        let link = request.link(&self.host, self.leads_anywhere(), self.mtu(), &settings);
         let has_gateway = link.default_routes.iter().any(|(_, by)| by.is_some_and(|by| self.host.has(by)));
         self.connecting.insert(call, (key.clone(), request.answer(&link, &settings)));
         self.host.outward |= request.outward;
@@ -328,7 +331,7 @@ impl Containers {
             masquerade,
             masquerade6,
             nat: self.nat(),
-            is_hidden: self.is_hidden(&subnets),
+            is_hidden: self.is_hidden(),
             proxied,
             subnets,
             vips,
@@ -359,15 +362,29 @@ impl Containers {
         !self.host.outward && self.iter().all(|attachment| attachment.pod.is_none())
     }
 
-    /// Whether the host refuses new connections from the bridge. An address that it has taken for
-    /// routes or VIPs opens nothing.
-    pub(crate) fn is_hidden(&self, subnets: &SubnetRoutes) -> bool {
-        if self.settings.range.is_none() {
-            return false;
-        }
-        // Otherwise the address is from `weft expose`, even if the state that says so is lost.
-        let is_unasked = self.host.exposed.is_empty() || !subnets.routes.is_empty();
-        self.host.is_hidden || is_unasked && !self.host.outward && !self.iter().any(Attachment::is_of_cni)
+    /// Whether the host refuses new connections from the bridge. Only `weft expose` and CNI open it.
+    pub(crate) fn is_hidden(&self) -> bool {
+        let was_opened = self.host.outward || self.iter().any(Attachment::is_of_cni);
+        self.settings.range.is_some() && (self.host.is_hidden || !was_opened)
+    }
+
+    /// Whether a default route through the bridge is of use. Otherwise it would turn "network is
+    /// unreachable" into a timeout.
+    fn leads_anywhere(&self) -> bool {
+        self.host.outward || self.is_next_hop || !self.is_hidden()
+    }
+
+    /// Sets whether there are subnet routes. Returns whether the host has just become their next hop.
+    pub(crate) fn set_next_hop(&mut self, has_routes: bool) -> bool {
+        let was_next_hop = self.is_next_hop;
+        self.is_next_hop = has_routes && self.host.gateway().is_some();
+        self.changes.any |= self.is_next_hop != was_next_hop;
+        self.is_next_hop && !was_next_hop
+    }
+
+    /// Whether a container or a peer may have a route through a bridge address.
+    pub(crate) fn is_gateway_in_use(&self) -> bool {
+        self.is_next_hop || self.iter().any(|attachment| attachment.has_gateway)
     }
 
     /// Sets whether the cluster requires a secret, which the masquerade rules depend on.
@@ -381,8 +398,8 @@ impl Containers {
         let exposed = self.host.exposed.first();
         // In an encrypted cluster, always masquerade host-to-pod connections to the host's bridge address, so that
         // replies return through the encrypted overlay.
-        let guards_answers = exposed.is_some() && self.is_encrypted;
-        if !self.host.outward && !guards_answers {
+        let guards_answers = exposed.is_some() && self.is_encrypted && self.leads_anywhere();
+        if !self.host.outward && !guards_answers && !self.iter().any(Attachment::is_docker) {
             return (None, None);
         }
         let masquerade = |range: IpNet| {

@@ -462,13 +462,14 @@ impl Node {
         }
     }
 
-    /// Recomputes names and policies. Returns whether a permit has changed, which our record must follow.
+    /// Recomputes names and policies. Returns whether a permit or the first route needs another pass.
     fn update_names_and_rules(&mut self) -> bool {
+        let had_routes = self.local.has_routes();
         let changed = self.peers.network.distribute(&mut self.updates);
         self.take_peer_outputs();
         self.local.update_names(changed, &self.peers.network, &mut self.outputs);
         self.local.update_rules(&self.peers.network, &mut self.updates);
-        self.local.containers.has_serving_changed()
+        self.local.containers.has_serving_changed() || had_routes != self.local.has_routes()
     }
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.
@@ -479,10 +480,11 @@ impl Node {
         let changes = self.peers.network.advance(now);
         self.take_peer_outputs();
         self.propagate_cluster_changes(&changes, now);
+        // This precedes the waiting calls, so that their containers get a gateway.
+        self.local.take_bridge_address(&mut self.peers, &mut self.outputs, now);
         for (call, _) in std::mem::take(&mut self.waiting) {
             self.attempt(call, now);
         }
-        self.local.advance_routes(&mut self.peers, &mut self.outputs, now);
         let allocator_advanced = self.peers.addresses.advance(&self.peers.network, now);
         self.propagate_local_changes(now);
         let vips_changed = self.local.advance_vips(&mut self.peers, &mut self.outputs, now);
@@ -586,7 +588,7 @@ impl Node {
     fn send_record(&mut self, now: Instant) -> bool {
         let (mesh, in_kernel) = (&mut self.peers.network.mesh, self.updates.policy_hash());
         self.local.denials.publish(mesh, now);
-        self.local.policies.publish_host_ports(!self.local.routes.plan().routes.is_empty(), mesh, now);
+        self.local.policies.publish_host_ports(self.local.has_routes(), mesh, now);
         self.local.policies.publish(in_kernel, self.durability.is_saved(), mesh, now);
         if self.durability.is_saved() {
             self.peers.addresses.publish_saved(&mut self.peers.network.mesh, now);

@@ -84,7 +84,7 @@ impl PeerInputs {
             session: network.mesh.session_address(peer).map(|address| address.ip()),
             advertised: record.addresses(),
             nics: record.entries.get::<HostPorts>(&()).readable().unwrap_or_default().addresses,
-            bridge: network.endpoint(peer, bridge_mac(peer)).unwrap_or_default().addresses,
+            bridge: network.bridge(peer).unwrap_or_default().addresses,
         })
     }
 }
@@ -320,7 +320,7 @@ impl Routes {
             let is_inside = |range: &IpNet| range.network() < *address && *address < range.broadcast();
             ranges.iter().any(is_inside) && own.iter().all(|own| own.addr() != *address)
         };
-        let endpoint = context.network.endpoint(peer, bridge_mac(peer)).unwrap_or_default();
+        let endpoint = context.network.bridge(peer).unwrap_or_default();
         let mut addresses: Vec<IpAddr> = endpoint.addresses.into_iter().filter(is_usable).collect();
         addresses.dedup_by_key(|address| address.is_ipv4());
         addresses

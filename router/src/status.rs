@@ -67,6 +67,7 @@ impl Overview<'_> {
                 incarnation: self.observed.incarnation,
                 site: self.settings.site.clone(),
                 gateway: self.settings.gateway,
+                bridge_addresses: self.bridge_addresses().iter().map(ipnet::IpNet::addr).collect(),
             },
             encryption: !self.network.mesh.psk().is_open(),
             rotating: self.network.mesh.psk().is_rotating(),
@@ -75,7 +76,7 @@ impl Overview<'_> {
             peers: status::peers(self.network, &self.observed.data, self.now),
             ipam: self.ipam_status(),
             attachments: self.attachment_list(),
-            exposed: self.exposed(),
+            exposed: if self.containers.is_hidden() { Vec::new() } else { self.bridge_addresses() },
             confined: self.containers.are_confined(),
             drops: drops::unintended(self.observed),
             container_drops: self.container_drops().list(),
@@ -121,7 +122,7 @@ impl Overview<'_> {
     }
 
     /// Returns the addresses of the host itself on the bridge.
-    fn exposed(&self) -> Vec<ipnet::IpNet> {
+    fn bridge_addresses(&self) -> Vec<ipnet::IpNet> {
         self.settings.with_ipv6(&self.containers.host().exposed)
     }
 

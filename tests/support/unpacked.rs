@@ -1,4 +1,5 @@
-//! The Debian programs for tests of a LAN, which `setup.sh` has unpacked: keepalived, dnsmasq, Avahi and Cyclone DDS.
+//! The Debian programs for tests of a LAN, which `setup.sh` has unpacked: OpenSSH,
+//! keepalived, dnsmasq, Avahi and Cyclone DDS.
 
 use std::path::Path;
 use std::process::Command;

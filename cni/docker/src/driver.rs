@@ -23,7 +23,7 @@ use weft_api::{
 };
 
 use crate::messages::{CreateEndpoint, CreateNetwork, Endpoint, ReleaseAddress, RequestAddress, RequestPool};
-use crate::pool::Pool;
+use crate::pool::{ANY_SUBNET, Pool};
 use crate::sandboxes::Sandboxes;
 
 /// The name of the address space of Weft's IPAM driver. The network driver rejects pools from any other address space.
@@ -114,18 +114,14 @@ fn request_pool(request: &RequestPool, system: &impl System) -> Answer {
     let status = status(system, COMMAND_TIMEOUT)?;
     let range = status.ipam.range;
     let range = range.ok_or("IPAM is disabled on this router (--range none)")?;
-    if request.subnet.is_empty() && !status.exposed.is_empty() {
-        // The host has an address in the IPAM range, and therefore a route to it. Without `--subnet`, Docker before
-        // version 27 rejects a pool that overlaps a host route and keeps requesting another one.
-        return Err(format!(
-            "this host has an address in {range}, so the subnet must be explicit: add --subnet {range}"
-        ));
-    }
     let pool = Pool::new(&request.subnet, &request.ip_range, range)?;
     // Docker reserves a gateway address on each host. Report the subnet's network address as the gateway, so that no
     // usable address is wasted.
     let data = json!({"com.docker.network.gateway": pool.subnet});
-    Ok(json!({"PoolID": pool.to_string(), "Pool": pool.subnet, "Data": data}))
+    // The host has a route to the range. Without `--subnet`, Docker before version 27 rejects a pool
+    // that overlaps a route, and keeps requesting another one. It makes one exception.
+    let shown = if request.subnet.is_empty() { ANY_SUBNET.to_owned() } else { pool.subnet.to_string() };
+    Ok(json!({"PoolID": pool.to_string(), "Pool": shown, "Data": data}))
 }
 
 fn request_address(request: &RequestAddress, system: &impl System) -> Answer {

@@ -70,7 +70,10 @@ impl Network {
             return None;
         }
         let pool = self.ipam.pools.as_ref()?.first()?;
-        let mut options = vec!["--subnet", &pool.subnet];
+        let mut options = Vec::new();
+        if pool.subnet != crate::pool::ANY_SUBNET {
+            options.extend(["--subnet", &pool.subnet]);
+        }
         if !pool.ip_range.is_empty() {
             options.extend(["--ip-range", &pool.ip_range]);
         }

@@ -7,6 +7,9 @@ use std::str::FromStr;
 
 use ipnet::Ipv4Net;
 
+/// The subnet that Docker lists for a network that was created without one.
+pub(crate) const ANY_SUBNET: &str = "0.0.0.0/0";
+
 /// The address pool of one network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pool {
@@ -20,7 +23,7 @@ impl Pool {
     /// Validates a requested pool. The subnet defaults to the router's whole range, and `ip_range` to the whole subnet.
     pub(crate) fn new(subnet: &str, ip_range: &str, range: Ipv4Net) -> Result<Self, String> {
         let inside = |text: &str, of: Ipv4Net, whose: &str, flag: &str| match text {
-            "" => Ok(of),
+            "" | ANY_SUBNET => Ok(of),
             _ => {
                 let net = text.parse::<Ipv4Net>().map_err(|_| format!("{text} is not an IPv4 subnet"))?;
                 let inside = of.contains(&net).then(|| net.trunc());

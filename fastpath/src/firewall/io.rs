@@ -29,6 +29,7 @@ use crate::policy::{Enforcement, denied, permits};
 use crate::problem::Component;
 use crate::subnets::io::forwarding;
 use crate::subnets::routing::HostRouting;
+use crate::vxlan::filter;
 use saved::SavedRuleset;
 
 pub use conntrack::ConntrackCleaner;
@@ -251,6 +252,12 @@ impl Firewall {
         if table.component == Component::HostPorts {
             self.conntrack.table_changed(changes);
         }
+    }
+
+    /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
+    pub fn is_host_open(&self) -> bool {
+        let found = self.observe(&filter::table_id(&self.bridge)).ok().and_then(|state| state.table);
+        found.is_some_and(|table| !filter::Hidden::is_in(&table))
     }
 
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.

@@ -328,8 +328,6 @@ impl SubnetRules<'_> {
             let version = IpVersion::of(range.addr());
             let to_any = |set| version.destination().within(&version.name(set));
             masquerade("to a host that runs Weft", &[is_for_here(), from(*range), to_any("peers")]);
-            // The server would reply on its Weft interface, past the DNAT.
-            masquerade("to a port that Docker publishes", &[is_dnat(), from(*range), to_any("clients")]);
         }
         rules
     }

@@ -1,6 +1,10 @@
 //! The output of `weft status -o json`. Scripts depend on the names, types and nullability of its fields.
 
-use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
@@ -32,7 +36,7 @@ pub struct Status {
     pub ipam: Ipam,
     /// The network namespaces that are attached on this host.
     pub attachments: Vec<Attachment>,
-    /// The host's own addresses on the bridge.
+    /// The addresses on the bridge at which the host accepts connections.
     #[serde(default)]
     pub exposed: Vec<IpNet>,
     /// The number of frames dropped since the start, by reason.
@@ -121,6 +125,9 @@ pub struct ThisPeer {
     /// Whether the router is a gateway, which maintains links to other sites.
     #[serde(default)]
     pub gateway: bool,
+    /// The host's addresses on its bridge.
+    #[serde(default)]
+    pub bridge_addresses: Vec<IpAddr>,
 }
 
 /// A session with a peer, or the attempt to establish one.
@@ -263,6 +270,9 @@ pub struct Peer {
     /// Milliseconds since the last contact; `None` if there has been none since this router started.
     #[serde(default)]
     pub last_contact_ms: Option<u64>,
+    /// The host's addresses on its bridge.
+    #[serde(default)]
+    pub bridge_addresses: Vec<IpAddr>,
 }
 
 /// A problem of another host. The status of that host has the message and the remedy.

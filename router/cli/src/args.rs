@@ -155,13 +155,13 @@ pub(super) enum Command {
     Attach(Attach),
     /// Detach a container from the overlay
     Detach(Detach),
-    /// Give this host an IP address on the overlay
+    /// Open this host to the overlay, and give containers external access
     Expose {
         /// Address and prefix length [default: allocated by IPAM]
         #[arg(value_name = "CIDR")]
         cidr: Option<AddressArgument>,
     },
-    /// Remove the address added by 'expose'
+    /// Undo 'expose'
     Hide,
     /// Allocate and release IP addresses without attaching
     #[command(subcommand)]

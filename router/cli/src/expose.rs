@@ -1,4 +1,4 @@
-//! `weft expose`: gives the host an address on the bridge, and makes it the default gateway of attached containers.
+//! `weft expose`: opens the host's address on the bridge, and makes it the default gateway of attached containers.
 
 use weft_api::Request;
 

@@ -89,6 +89,9 @@ impl Scope<'_> {
         if found.is_empty() {
             return None;
         }
+        if found.iter().any(|holder| !holder.is_host) {
+            found.retain(|holder| !holder.is_host);
+        }
         if differ(found.iter().map(|holder| holder.namespace())) {
             let kept =
                 self.namespace.filter(|own| found.iter().any(|holder| holder.namespace() == Some(own)));

@@ -25,6 +25,8 @@ pub struct Named {
     pub unreachable: bool,
     /// The site of the container's host.
     pub site: nearest::SiteId,
+    /// Whether this is an exposed host. A container with the same name hides it.
+    pub is_host: bool,
 }
 
 impl Named {

@@ -78,6 +78,8 @@ pub struct Endpoint {
     pub attached: bool,
     #[prost(bool, tag = "4")]
     pub is_pinned: bool,
+    #[prost(bool, tag = "5")]
+    pub is_exposed: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -27,7 +27,7 @@ pub struct HostState {
     pub exposed: Vec<Ipv4Net>,
     /// Whether containers may reach external networks. Enabled by attaching a pod, `weft cni install` or `weft expose`.
     pub outward: bool,
-    /// Whether only routes or VIPs have asked for the address, and neither `weft expose` nor CNI.
+    /// Whether the host stays closed despite `outward` or its pods: for VIPs, or after `weft hide`.
     pub is_hidden: bool,
     /// The CNI network of each lease, by allocation id.
     pub leases: BTreeMap<String, String>,
@@ -66,13 +66,18 @@ impl HostState {
         self.outward && !self.exposed.is_empty()
     }
 
+    /// Whether the bridge has no address, and waits for no replacement of a duplicate.
+    pub(crate) fn is_unnumbered(&self) -> bool {
+        self.exposed.is_empty() && self.to_replace.is_empty()
+    }
+
     pub(super) fn has(&self, address: IpAddr) -> bool {
         self.exposed.iter().any(|net| net.addr() == address)
     }
 
     /// Returns the host's bridge address within `network`. After the range has changed, the host has an address in both
     /// the old and the new range.
-    pub(super) fn address_in(&self, network: Ipv4Net) -> Option<Ipv4Addr> {
+    pub(crate) fn address_in(&self, network: Ipv4Net) -> Option<Ipv4Addr> {
         self.exposed.iter().map(Ipv4Net::addr).find(|address| network.contains(address))
     }
 
@@ -120,21 +125,23 @@ impl HostState {
         Ok(())
     }
 
-    /// Removes the host's addresses from the bridge, and returns messages for the user.
+    /// Removes every address but `kept` from the bridge.
     ///
     /// If a container still uses the host as its gateway (`is_in_use`), the addresses stay allocated. Releasing them
     /// would send that container's external traffic to the next owner of the gateway address.
-    pub(crate) fn hide(&mut self, is_in_use: bool, addresses: &mut Addresses, now: Instant) -> Vec<String> {
-        let gateway = self.gateway();
-        (self.exposed, self.to_replace, self.outward) = (Vec::new(), Vec::new(), false);
-        if !is_in_use {
-            addresses.release(EXPOSE_ID, None, now);
+    pub(crate) fn keep_only(
+        &mut self,
+        kept: Option<Ipv4Addr>,
+        is_in_use: bool,
+        addresses: &mut Addresses,
+        now: Instant,
+    ) {
+        self.to_replace.clear();
+        for net in self.exposed.extract_if(.., |net| Some(net.addr()) != kept) {
+            if !is_in_use {
+                addresses.release(EXPOSE_ID, Some(net.addr()), now);
+            }
         }
-        let Some(gateway) = gateway.filter(|_| is_in_use) else { return Vec::new() };
-        vec![
-            format!("{gateway} stays reserved, because containers here use it as their gateway"),
-            "run `weft expose` to restore their external access".to_owned(),
-        ]
     }
 
     /// Allocates an address for a container whose interface another CNI plugin creates.

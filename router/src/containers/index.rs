@@ -51,6 +51,7 @@ impl Listed {
                 addresses: network.endpoint(peer, mac)?.addresses.into_iter().collect(),
                 unreachable: is_unreachable(peer, network),
                 site: site(peer, network),
+                is_host: false,
             }),
             can_serve: !cannot_serve,
         })
@@ -95,13 +96,15 @@ pub(crate) struct NameIndex {
     me: PeerName,
     /// The containers of each host, sorted by MAC address.
     known: BTreeMap<PeerName, Vec<Arc<Listed>>>,
+    /// The exposed hosts. Only DNS knows them, so no policy or VIP selects one by its name.
+    hosts: BTreeMap<PeerName, Arc<Named>>,
     /// The containers by the hash of each short name, address and namespace. Copies of the names would double their memory.
     by_key: BTreeSet<(u64, PeerName, MacAddr)>,
 }
 
 impl NameIndex {
     pub(crate) fn new(me: PeerName) -> Self {
-        Self { me, known: BTreeMap::new(), by_key: BTreeSet::new() }
+        Self { me, known: BTreeMap::new(), hosts: BTreeMap::new(), by_key: BTreeSet::new() }
     }
 
     /// Reloads the containers of one host. Returns `None` if they are unchanged.
@@ -131,7 +134,10 @@ impl NameIndex {
         for new in &difference.added {
             self.by_key.extend(new.keys().map(|key| (key, peer, new.mac)));
         }
-        (difference.added.len() + difference.removed.len() > 0).then_some(difference)
+        let host = exposed_host(peer, network).map(Arc::new);
+        let has_host_changed = self.hosts.remove(&peer) != host;
+        self.hosts.extend(host.map(|host| (peer, host)));
+        (has_host_changed || difference.added.len() + difference.removed.len() > 0).then_some(difference)
     }
 
     /// Returns the containers of one host.
@@ -139,11 +145,11 @@ impl NameIndex {
         self.known.get(&peer).into_iter().flatten().map(Arc::as_ref)
     }
 
-    /// Returns the containers of one host that belong in DNS.
+    /// Returns what belongs in DNS: the containers of one host, and the host if it is exposed.
     pub(crate) fn for_dns(&self, peer: PeerName) -> Vec<Arc<Named>> {
         let serving =
             self.on(peer).filter(|container| container.can_serve && !container.named.names.is_empty());
-        serving.map(|container| Arc::clone(&container.named)).collect()
+        serving.map(|container| &container.named).chain(self.hosts.get(&peer)).cloned().collect()
     }
 
     /// Returns all containers on other hosts.
@@ -210,6 +216,20 @@ impl Directory for NameIndex {
         self.candidates(namespace_key(namespace))
             .any(|(_, container)| container.named.namespace() == Some(namespace))
     }
+}
+
+/// Returns the DNS name of an exposed host, which is the first label of its nickname.
+fn exposed_host(peer: PeerName, network: &Network) -> Option<Named> {
+    let bridge = network.bridge(peer).filter(|bridge| bridge.is_exposed)?;
+    let record = network.mesh.record(peer).unwrap_or(network.mesh.own_record());
+    Some(Named {
+        names: [parse_full_name(record.nickname.split('.').next()?)?].into(),
+        addresses: bridge.addresses.into_iter().collect(),
+        unreachable: is_unreachable(peer, network),
+        site: site(peer, network),
+        is_host: true,
+        ..Named::default()
+    })
 }
 
 fn namespace_key(namespace: &str) -> u64 {

@@ -23,6 +23,8 @@ pub struct KernelFindings {
     pub interfaces: BTreeSet<String>,
     /// The addresses of the host itself on the bridge.
     pub exposed: Vec<Ipv4Net>,
+    /// Whether the firewall accepts new connections at those addresses.
+    pub is_open: bool,
     /// The MAC address of the bridge, which the last router on this host has derived from its name.
     pub bridge_mac: Option<MacAddr>,
 }
@@ -40,6 +42,8 @@ impl Containers {
         self.detach(is_gone, addresses, now);
         // A bridge without addresses proves nothing, because a reboot leaves none.
         if !found.exposed.is_empty() {
+            // Only the kernel remembers `weft expose` after a loss of state.
+            self.host.outward |= found.is_open && self.host.exposed.is_empty();
             for stale in self.host.exposed.extract_if(.., |net| !found.exposed.contains(net)) {
                 addresses.release(EXPOSE_ID, Some(stale.addr()), now);
             }

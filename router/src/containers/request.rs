@@ -132,7 +132,13 @@ impl AttachRequest {
     }
 
     /// Returns the link for the reconciler to create. The attachment must have its addresses already.
-    pub(super) fn link(&self, host: &HostState, mtu: u32, settings: &Settings) -> ContainerLink {
+    pub(super) fn link(
+        &self,
+        host: &HostState,
+        is_gateway: bool,
+        mtu: u32,
+        settings: &Settings,
+    ) -> ContainerLink {
         let attachment = &self.attachment;
         let port = attachment.bridge_port(mtu);
         let host_address =
@@ -150,7 +156,7 @@ impl AttachRequest {
                 }
             }
         } else {
-            if attachment.default_route && host_address.is_some() {
+            if attachment.default_route && is_gateway && host_address.is_some() {
                 default_routes = default_routes_by(host_address, settings);
             }
             routes.extend(settings.kernel.dns.then_some((NAME_SERVER.into(), None)));

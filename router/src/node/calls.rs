@@ -316,23 +316,35 @@ impl Calls<'_> {
     fn expose(&mut self, cidr: Option<&str>) -> Attempt {
         let (addresses, settings) = (&mut self.peers.addresses, &self.local.settings);
         let wanted = cidr.map(|cidr| with_length_of(settings.range, cidr)).transpose()?;
-        self.local.containers.edit_host(|host| host.expose(wanted, addresses, settings, self.now))?;
+        let containers = &mut self.local.containers;
+        let is_replaceable = containers.is_hidden() && !containers.is_gateway_in_use();
+        containers.edit_host(|host| host.expose(wanted, addresses, settings, self.now))?;
+        // The kernel would go on using the address that the host has taken by itself as its source.
+        if let Some(wanted) = wanted.filter(|_| is_replaceable) {
+            containers.edit_host(|host| host.keep_only(Some(wanted.addr()), false, addresses, self.now));
+        }
         Ok(Success::applied(settings.addresses_reply(&self.local.containers.host().exposed)))
     }
 
     fn hide(&mut self) -> Attempt {
-        let is_next_hop = self.local.is_next_hop();
         let containers = &mut self.local.containers;
-        if self.local.vips.needs_gateway(containers) {
+        let has_vips = self.local.vips.needs_gateway(containers);
+        let kept = self.local.settings.range.and_then(|range| containers.host().address_in(range));
+        if has_vips && kept.is_none() {
             let text = "this host needs its bridge address for the VIPs that `weft publish` and `weft egress` list: remove those first";
             return reject(text);
         }
-        let is_in_use = is_next_hop || containers.iter().any(|attachment| attachment.default_route);
-        let mut lines =
-            containers.edit_host(|host| host.hide(is_in_use, &mut self.peers.addresses, self.now));
-        if is_next_hop {
-            let text = "containers have no external access now; this host keeps a bridge address for the subnets that `weft route` lists";
-            lines = vec![text.to_owned()];
+        let is_in_use = containers.is_gateway_in_use();
+        containers.edit_host(|host| {
+            host.keep_only(kept, is_in_use, &mut self.peers.addresses, self.now);
+            host.is_hidden = true;
+            host.outward = has_vips;
+        });
+        let mut lines = Vec::from_iter(kept.map(|address| format!("{address} accepts no new connections")));
+        if has_vips {
+            lines.push("containers keep their external access, which VIPs need".to_owned());
+        } else if is_in_use {
+            lines.push("containers have no external access now; `weft expose` restores it".to_owned());
         }
         Ok(Success::applied(Response::Done(lines)))
     }

@@ -22,7 +22,7 @@ use crate::containers::docker::DockerPlugin;
 use crate::containers::index::NameIndex;
 use crate::containers::neighbours::Neighbours;
 use crate::containers::reservations::Reservations;
-use crate::containers::{AttachRequest, Containers};
+use crate::containers::{AttachRequest, Containers, HostState};
 use crate::peers::Peers;
 use crate::peers::addresses::Addresses;
 use crate::peers::network::{ClusterChanges, Network};
@@ -112,9 +112,6 @@ impl LocalHost {
         if self.vips.has_egress_for(&request.attachment) {
             self.become_gateway(&mut peers.addresses, outputs, now)?;
         }
-        if self.is_next_hop() && request.attachment.pod.is_none() {
-            self.get_bridge_address(&mut peers.addresses, outputs, now)?;
-        }
         match self.pod_with_fixed_address(&request) {
             Some(pod) => self.add_at_fixed_address(call, &pod, request, peers, now),
             None => self.containers.add(call.id, request, &mut peers.addresses, now),
@@ -162,7 +159,7 @@ impl LocalHost {
         Ok(link)
     }
 
-    /// Gives the host a bridge address and enables external access for VIPs, unless already done.
+    /// Enables external access for VIPs, unless already done. That does not expose the host.
     fn become_gateway(
         &mut self,
         addresses: &mut Addresses,
@@ -172,50 +169,43 @@ impl LocalHost {
         if self.containers.host().is_gateway() {
             return Ok(());
         }
-        let stays_hidden = self.containers.is_hidden(self.routes.plan());
+        let stays_hidden = self.containers.is_hidden();
         self.containers.edit_host(|host| host.expose(None, addresses, &self.settings, now))?;
         self.containers.edit_host(|host| host.is_hidden = stays_hidden);
-        for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
-            outputs.push_back(self.attach_again(attachment));
-        }
+        self.add_default_routes(outputs);
         Ok(())
     }
 
-    /// Gives the host a bridge address, unless it has one, and its containers a default route. They get no external
-    /// access.
-    fn get_bridge_address(
+    /// Gives the host its bridge address, as soon as the ring is known.
+    pub(super) fn take_bridge_address(
         &mut self,
-        addresses: &mut Addresses,
+        peers: &mut Peers,
         outputs: &mut VecDeque<Output>,
         now: Instant,
-    ) -> Result<(), Failure> {
-        if !self.containers.host().exposed.is_empty() || self.settings.range.is_none() {
-            return Ok(());
+    ) {
+        let has_routes = self.has_routes();
+        let has_ring = peers.addresses.allocator.as_ref().is_some_and(|ipam| ipam.cluster().is_some());
+        // Without a ring, an allocation starts an election. Only routes are worth that, and never on
+        // a router that is still alone, which would found a cluster of its own.
+        let may_allocate = has_ring || has_routes && peers.network.mesh.records().next().is_some();
+        if may_allocate && self.containers.host().is_unnumbered() && !peers.network.is_catching_up() {
+            // A later pass tries again. Meanwhile `range-full` or `no-ring` says what is wrong.
+            let allocate =
+                |host: &mut HostState| host.get_address_in_range(&mut peers.addresses, &self.settings, now);
+            let _ = self.containers.edit_host(allocate);
         }
-        let stays_hidden = self.containers.is_hidden(self.routes.plan());
-        self.containers.edit_host(|host| host.get_address_in_range(addresses, &self.settings, now))?;
-        self.containers.edit_host(|host| host.is_hidden = stays_hidden);
-        for attachment in self.containers.connected().filter(|attachment| attachment.lacks_default_route()) {
-            outputs.push_back(self.attach_again(attachment));
+        if self.containers.set_next_hop(has_routes) {
+            self.add_default_routes(outputs);
         }
-        Ok(())
     }
 
-    /// Whether subnet routes need a bridge address, as a next hop and as the source of the host's
-    /// own connections.
-    pub(super) fn is_next_hop(&self) -> bool {
+    pub(super) fn has_routes(&self) -> bool {
         !self.routes.plan().routes.is_empty()
     }
 
-    /// Gives the host the bridge address that subnet routes need.
-    pub(super) fn advance_routes(&mut self, peers: &mut Peers, outputs: &mut VecDeque<Output>, now: Instant) {
-        // An allocation would make a router that is still alone found a cluster of its own.
-        let mesh = &peers.network.mesh;
-        let may_allocate = || mesh.cluster_id().is_some() || mesh.records().next().is_some();
-        if self.is_next_hop() && may_allocate() && !peers.network.is_catching_up() {
-            // If no address is free locally, the allocator requests space from a peer, and a later pass tries again.
-            let _ = self.get_bridge_address(&mut peers.addresses, outputs, now);
-        }
+    fn add_default_routes(&self, outputs: &mut VecDeque<Output>) {
+        let lacking = self.containers.connected().filter(|attachment| attachment.lacks_default_route());
+        outputs.extend(lacking.map(|attachment| self.attach_again(attachment)));
     }
 
     /// Returns the output that attaches a container again, which updates its default route.

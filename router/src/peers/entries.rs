@@ -28,6 +28,8 @@ pub struct Endpoint {
     pub attached: bool,
     /// Whether the IP addresses cannot move to another MAC address. Only then may peers answer ARP requests for them.
     pub is_pinned: bool,
+    /// Whether this is the bridge of a host that accepts connections there.
+    pub is_exposed: bool,
 }
 
 impl RecordEntry for Endpoint {

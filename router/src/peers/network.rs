@@ -367,6 +367,11 @@ impl Network {
         self.locator.learn(macs, is_complete, &mut self.mesh, now);
     }
 
+    /// Returns the endpoint of a host itself.
+    pub(crate) fn bridge(&self, peer: PeerName) -> Option<Endpoint> {
+        self.endpoint(peer, MacAddr::from_peer(peer.as_u64()))
+    }
+
     /// Returns the endpoint that a peer announces for a MAC address; `None` unless that peer owns the address.
     pub(crate) fn endpoint(&self, peer: PeerName, mac: MacAddr) -> Option<Endpoint> {
         let endpoint = self.mesh.record_entries(peer)?.get(&mac).readable();

@@ -114,6 +114,7 @@ impl Schema for Endpoint {
             moves: self.moves,
             attached: self.attached,
             is_pinned: self.is_pinned,
+            is_exposed: self.is_exposed,
         }
     }
 
@@ -123,6 +124,7 @@ impl Schema for Endpoint {
             moves: wire.moves,
             attached: wire.attached,
             is_pinned: wire.is_pinned,
+            is_exposed: wire.is_exposed,
         })
     }
 }

@@ -31,8 +31,12 @@ impl Overview<'_> {
             };
             return Finding::passed("addresses", text);
         }
+        let victims = match self.containers.host().gateway() {
+            Some(_) => "new containers",
+            None => "this host's bridge and new containers",
+        };
         if status.unowned > 0 || allocator.is_inheriting() || !self.silent_owners(allocator).is_empty() {
-            let text = format!("no reachable host has a free address of {range}: new containers get none");
+            let text = format!("no reachable host has a free address of {range}: {victims} get none");
             let advice = "make the addresses of the missing hosts usable again, or detach containers that are not needed";
             return Finding::error(Code::RangeFull, range, text, advice);
         }
@@ -40,7 +44,7 @@ impl Overview<'_> {
         Finding::error(
             Code::RangeFull,
             range,
-            format!("every address of {range} is in use: new containers get none"),
+            format!("every address of {range} is in use: {victims} get none"),
             format!("detach containers that are not needed, or enlarge {setting} on all hosts"),
         )
     }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_fastpath::MacAddr;
 use weft_gossip::PeerName;
 
 use super::replace_entry;
@@ -33,7 +32,7 @@ impl RemoteHosts {
     pub(super) fn update(&mut self, network: &Network) -> bool {
         let mut has_changed = false;
         for peer in std::mem::take(&mut self.outdated) {
-            let bridge = network.endpoint(peer, MacAddr::from_peer(peer.as_u64()));
+            let bridge = network.bridge(peer);
             let host = network.mesh.record(peer).map(|_| Host {
                 bridge: bridge.map(|bridge| bridge.addresses).unwrap_or_default(),
                 is_reachable: network.mesh.reaches(peer),

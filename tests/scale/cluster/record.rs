@@ -71,7 +71,7 @@ impl HostRecord {
         self.set(
             Kind::Endpoint,
             &mac,
-            &wire::Endpoint { addresses, moves: 0, attached: true, is_pinned: true },
+            &wire::Endpoint { addresses, moves: 0, attached: true, is_pinned: true, is_exposed: false },
         );
         self.set(
             Kind::Lease,

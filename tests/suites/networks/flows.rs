@@ -187,7 +187,7 @@ fn addresses(network: &Network, client: Party, version: Version) -> Vec<Address>
     );
     for host in &network.hosts {
         all.extend(host.lans().map(|lan| Address::Nic(host.id, lan)));
-        all.extend(network.has_bridge_address(*host).then_some(Address::Bridge(host.id)));
+        all.push(Address::Bridge(host.id));
     }
     match client {
         Party::Container(id) => {

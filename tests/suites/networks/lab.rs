@@ -8,6 +8,7 @@ pub(crate) mod underlay;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::{Fabric, Founding, Netns, deadline};
@@ -104,6 +105,18 @@ impl<'a> Lab<'a> {
             Address::Broadcast => Some(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1).into()),
         };
         found.with_context(|| format!("{address:?} has no {version:?} address"))
+    }
+
+    /// Saves what explains a failure that does not repeat.
+    pub(crate) fn dump(&self, directory: &Path) -> Result<()> {
+        std::fs::create_dir_all(directory)?;
+        for (id, node) in &self.nodes {
+            let file = directory.join(format!("host{id}"));
+            std::fs::write(&file, node.host.log()?)?;
+            let listings = "ip -br address; ip rule; ip route show table all; nft list ruleset; conntrack -L";
+            node.shell(&format!("({listings}) >> {}", file.display()))?;
+        }
+        Ok(())
     }
 
     /// Waits until every router knows of the last step, and reads the addresses.

@@ -104,6 +104,9 @@ impl Laws {
         self.probe.read_tap(lab);
         self.first_sighting = self.probe.sightings.len();
         self.begin(lab);
+        for exemption in self.expected.values().filter_map(|expectation| expectation.exemption) {
+            *self.exemptions.entry(exemption).or_default() += 1;
+        }
         self.probe.round(lab, &[], WINDOW)?;
         self.probe.close()?;
         // The flows that work go first. They resolve the neighbours, and show that the last step is in force.

@@ -12,6 +12,7 @@
 //! | `WEFT_JOBS=3` | runs this many at once |
 //! | `WEFT_SECONDS=30` | waits this long for a flow to work |
 //! | `WEFT_HOLD=60` | keeps the hosts of a failure up for this many seconds |
+//! | `WEFT_DUMP=DIR` | saves the kernel state and the logs of a failure there |
 //! | `WEFT_SHRINK=0` | does not shrink the first failure |
 //! | `WEFT_SCENARIO=FILE` | runs this file instead of those in `scenarios` |
 
@@ -96,7 +97,7 @@ fn run_all(scenarios: Vec<(String, Scenario)>) -> Result<()> {
     let pool = rayon::ThreadPoolBuilder::new().num_threads(number("WEFT_JOBS").unwrap_or(3)).build()?;
     let (names, failures): (Vec<_>, Vec<_>) =
         pool.install(|| scenarios.into_iter().par_bridge().filter_map(run_one).unzip());
-    println!("packets exempt from law 3: {:?}", exemptions.into_inner()?);
+    println!("exemptions: {:?}", exemptions.into_inner()?);
     match failures.into_iter().flatten().next() {
         Some(failure) if number("WEFT_SHRINK") != Some(0) => {
             bail!("{names:?} fail. In short:\n{}", failure.shrink())
@@ -115,6 +116,9 @@ fn run(scenario: &Scenario, limit: Duration, exemptions: &Mutex<Exemptions>) -> 
         for (at, step) in scenario.steps.iter().enumerate() {
             laws.take(&mut lab, step).with_context(|| format!("step {}, {step:?}", at + 1))?;
             if !laws.violations.is_empty() {
+                if let Some(directory) = std::env::var_os("WEFT_DUMP") {
+                    lab.dump(&PathBuf::from(directory).join(scenario.settings.salt.to_string()))?;
+                }
                 let scenario = Scenario { steps: scenario.steps[..=at].to_vec(), ..*scenario };
                 hold(fabric, failure.insert(Failure { scenario, violations: laws.violations }));
                 break;

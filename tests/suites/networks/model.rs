@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::flows::{self, Address, Flow, Frame, Kind, Local, Mac, PORTS, Party, Source, VIP_PORT, host_port};
 use crate::network::Network;
+use crate::plaintext::Exemption;
 use crate::scenario::{Container, Id, Lan, Runtime, Version, Vip};
 use path::Path;
 use policies::{Direction, allows, is_closed, is_isolated};
@@ -36,6 +37,8 @@ pub(crate) struct Expectation {
     pub(crate) is_closed: bool,
     /// Whether NAT or a proxy may change the source port before a policy drops the flow.
     pub(crate) is_translated: bool,
+    /// Why the flow need not work, although the guides promise its path.
+    pub(crate) exemption: Option<Exemption>,
 }
 
 impl Expectation {
@@ -84,11 +87,11 @@ impl Model<'_> {
         for server in self.servers() {
             let may_leave = self.may_leave(&path, &server);
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
-            // `docker-proxy` answers a datagram from whichever address the host's routes prefer.
-            let is_answered = self.flow.kind == Kind::Tcp || !self.is_proxied(&server);
             let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
-            let is_certain =
-                path.is_certain && is_chosen && is_answered && !self.may_exceed_mtu(&path, &server);
+            let is_promised = path.is_certain && is_chosen;
+            let exemption = self.exemption(&path, &server).filter(|_| is_promised);
+            let is_certain = is_promised && exemption.is_none();
+            expectation.exemption = expectation.exemption.or(exemption);
             let verdict = match path.sources.iter().filter(|source| passes(source)).count() {
                 0 if is_certain => Verdict::Denied,
                 0 => Verdict::Forbidden,
@@ -99,6 +102,13 @@ impl Model<'_> {
             expectation.is_translated |= may_leave && (path.is_masqueraded || self.is_proxied(&server));
         }
         expectation
+    }
+
+    fn exemption(&self, path: &Path, server: &Server) -> Option<Exemption> {
+        if self.flow.kind != Kind::Tcp && self.is_proxied(server) {
+            return Some(Exemption::ProxiedUdp);
+        }
+        self.may_exceed_mtu(path, server).then_some(Exemption::Ipv6Fragments)
     }
 
     /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that

@@ -147,10 +147,6 @@ impl Network {
         self.hosts.iter().map(|host| host.id).filter(|id| self.is_admin(*id))
     }
 
-    pub(crate) fn has_bridge_address(&self, host: Host) -> bool {
-        host.exposed || !self.announcements.is_empty()
-    }
-
     /// Whether the overlay may cross this LAN unencrypted.
     pub(crate) fn trusts(&self, lan: Lan) -> bool {
         !self.settings.secret || (matches!(lan, Lan::Front(_)) && self.settings.datapath != Datapath::Sleeve)

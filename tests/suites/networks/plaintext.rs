@@ -27,7 +27,7 @@ pub(crate) struct Sighting {
     is_vxlan: bool,
 }
 
-/// Plaintext that Weft cannot prevent. `docs/encryption.md` has a line for each.
+/// What Weft cannot prevent. All but the last two excuse plaintext, and `docs/encryption.md` lists them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exemption {
     /// A machine without a router has sent it.
@@ -40,9 +40,13 @@ pub(crate) enum Exemption {
     BootingHost,
     /// Its sender has lost its disk, and is still learning the subnets.
     JoiningHost,
+    /// `docker-proxy` answers a datagram from whichever address the host's routes prefer.
+    ProxiedUdp,
+    /// Linux enlarges forwarded IPv6 fragments to the MTU of a NIC.
+    Ipv6Fragments,
 }
 
-/// How many packets each exemption has covered.
+/// How many packets or flows each exemption has covered.
 pub(crate) type Exemptions = BTreeMap<Exemption, usize>;
 
 impl Sighting {

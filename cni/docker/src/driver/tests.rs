@@ -160,8 +160,7 @@ fn unsupported_requests_are_rejected_with_a_hint() {
     let gateway = address("10.32.0.0/12 10.32.0.0/12", "10.32.0.1", &gateway);
     refused(&fake, "IpamDriver.RequestAddress", &gateway, "remove --gateway");
 
-    fake.status["exposed"] = json!(["10.32.0.9/12"]);
-    refused(&fake, "IpamDriver.RequestPool", &pool(""), "add --subnet 10.32.0.0/12");
+    assert_eq!(fake.docker("IpamDriver.RequestPool", &pool(""))["Pool"], "0.0.0.0/0");
     assert_eq!(fake.docker("IpamDriver.RequestPool", &pool("10.32.0.0/12"))["Pool"], "10.32.0.0/12");
     fake.status["ipam"]["range"] = Value::Null;
     refused(&fake, "IpamDriver.RequestPool", &pool(""), "--range none");

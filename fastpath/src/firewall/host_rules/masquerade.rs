@@ -113,6 +113,12 @@ impl Masquerade {
             rules.extend(
                 ranges.map(|range| rule("containers to external networks", outward(*range).concat())),
             );
+        } else {
+            // The server would reply on its Weft interface, past the DNAT.
+            rules.push(rule(
+                "to a port that Docker publishes",
+                [is_dnat(), outward(self.range).concat()].concat(),
+            ));
         }
         rules.push(rule("this host to containers", [inward.clone(), from_host].concat()));
         rules.push(rule("DNATed clients to remote containers", [inward, is_dnat(), elsewhere].concat()));

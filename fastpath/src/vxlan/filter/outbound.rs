@@ -30,7 +30,7 @@ use ipnet::IpNet;
 use weft_nftables::builder::{accept, is_dnat, is_original, is_protocol, is_state, rule, to};
 use weft_nftables::field::{IIFNAME, TH_DPORT};
 use weft_nftables::protocol::{TCP, UDP};
-use weft_nftables::{Chain, Element, Expression, Key, Rule, Set, state};
+use weft_nftables::{Chain, Element, Expression, Key, Rule, Set, Table, state};
 use weft_problem::DropReason;
 
 use super::Inbound;
@@ -123,6 +123,11 @@ fn accept_proxied() -> [Rule; 2] {
 }
 
 impl Hidden {
+    /// Whether this source filter hides its host.
+    pub(crate) fn is_in(table: &Table) -> bool {
+        PROXIED.iter().any(|(_, set)| table.sets.contains_key(*set))
+    }
+
     pub(super) fn sets(&self) -> [(String, Set); 2] {
         PROXIED.map(|(protocol, name)| {
             let ports = self.proxied.iter().filter(|(other, _)| *other == protocol);

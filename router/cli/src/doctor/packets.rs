@@ -210,7 +210,7 @@ impl Checks<'_> {
     }
 
     fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<Finding> {
-        if self.status.exposed.is_empty() || self.status.confined {
+        if self.status.peer.bridge_addresses.is_empty() || self.status.confined {
             return Ok(Finding::skipped(OUTSIDE, NOT_EXPOSED));
         }
         let Some(target) = target else {

@@ -157,7 +157,7 @@ export function aboutMe() {
   return [
     ["Containers", list(attached)],
     vipRow(me().name),
-    ["Host address", status.exposed.join(" ")],
+    ["Host address", status.peer.bridge_addresses.join(" ")],
     ["Addresses", status.ipam.range && `${status.ipam.used} allocated on this host from ${status.ipam.range}`],
     ["Fastpath", traffic(me().name)],
     ["Version", make("span", "", status.version)],

@@ -167,6 +167,8 @@ fn host(status: &Status) -> String {
     row("Addresses", addresses(status));
     if !status.exposed.is_empty() {
         row("This host", spaced(&status.exposed));
+    } else if !peer.bridge_addresses.is_empty() {
+        row("This host", format!("{}, not exposed", spaced(&peer.bridge_addresses)));
     }
     for (title, command, lines) in vip_rows(status) {
         if is_brief(status) && lines.len() > 1 {

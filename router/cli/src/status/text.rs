@@ -73,11 +73,8 @@ fn reason(connection: &Connection) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join("; "))
 }
 
-/// Formats the table of remote peers, with the path to each.
+/// Formats the table of all hosts, with the path to each.
 pub(super) fn peers(status: &Status) -> String {
-    if status.peers.is_empty() {
-        return none("other peers");
-    }
     let nickname = |name: &String| {
         let peer = status.peers.iter().find(|peer| peer.name == *name);
         peer.map_or_else(|| name.clone(), |peer| peer.nickname.clone())
@@ -85,18 +82,35 @@ pub(super) fn peers(status: &Status) -> String {
     let mut peers: Vec<_> = status.peers.iter().collect();
     let worst = |peer: &Peer| peer.problems.iter().map(|problem| problem.severity).max();
     peers.sort_by_key(|peer| (std::cmp::Reverse(worst(peer)), &peer.nickname));
-    let mut table = Table::new(["NICKNAME", "ID", "ROLE", "SITE", "REACHABLE", "HOPS", "VIA", "VERSION"]);
+    let mut table = Table::new(["NICKNAME", "ID", "ADDRESS", "ROLE", "SITE", "PATH", "VERSION"]);
+    let own = &status.peer;
+    table.row([
+        own.nickname.clone(),
+        own.name.clone(),
+        or_nothing(own.bridge_addresses.first()),
+        own.role.to_string(),
+        own.site.clone(),
+        "local".to_owned(),
+        status.version.clone(),
+    ]);
     for peer in &peers {
+        let path = match &peer.via {
+            _ if !peer.reachable => "none".to_owned(),
+            Some(relay) => format!("via {}", nickname(relay)),
+            None => "direct".to_owned(),
+        };
         table.row([
             peer.nickname.clone(),
             peer.name.clone(),
+            or_nothing(peer.bridge_addresses.first()),
             peer.role.to_string(),
             peer.site.clone(),
-            yes(peer.reachable).to_owned(),
-            or_nothing(peer.hops),
-            or_nothing(peer.via.as_ref().map(nickname)),
+            path,
             or_nothing(peer.version.as_ref()),
         ]);
+    }
+    if peers.iter().all(|peer| peer.site == own.site) {
+        table.hide(&["SITE"]);
     }
     let problems = peers.iter().filter(|peer| !peer.problems.is_empty()).map(|peer| {
         let codes = Vec::from_iter(peer.problems.iter().map(|problem| problem.code.as_str()));
@@ -104,7 +118,7 @@ pub(super) fn peers(status: &Status) -> String {
     });
     let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
-    table.render(&["HOPS"])
+    table.render(&[])
         + &notes(problems.chain(held.map(|peer| (peer.nickname.clone(), silent.to_owned()))))
         + &remote_sites(&peers, &status.peer.site, &nickname)
 }

@@ -77,7 +77,7 @@ fn peers(golden: &mut Golden) {
     let fastpath = Fastpath::Impossible("no VXLAN".into());
     golden.entry("offer-without-vxlan", &(), &Offer { sleeve: None, fastpath, native: None, ..offer() });
     let addresses = [parse("10.32.0.2"), parse("fd00::2")].into();
-    golden.entry("endpoint", &MAC, &Endpoint { addresses, moves: 3, attached: true, is_pinned: false });
+    golden.entry("endpoint", &MAC, &Endpoint { addresses, moves: 3, attached: true, ..Endpoint::default() });
     golden.entry("endpoint-pinned", &MAC, &Endpoint { is_pinned: true, ..Endpoint::default() });
     golden.entry("link-quality", &PEER, &LinkQuality { round_trip: 300, loss: 5, is_full: false });
     golden.entry("relayed-peer", &PEER, &RelayedPeer);

@@ -141,6 +141,7 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
             .map(|suite| suite.to_string()),
         sent_bytes: sleeve.map(|session| session.sent_bytes),
         received_bytes: sleeve.map(|session| session.received_bytes),
+        bridge_addresses: Vec::from_iter(network.bridge(record.name).unwrap_or_default().addresses),
         last_contact_ms: contact.map(|at| milliseconds(now.saturating_duration_since(at))),
     }
 }

@@ -1,8 +1,11 @@
 //! The networks of `docs/multi-site.md`, each behind the NATs and firewalls that the page describes.
 
-use anyhow::Result;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
 use weft_tests::wan::{Edge, Wan};
-use weft_tests::{Machine, scenario};
+use weft_tests::{Machine, deadline, scenario, unpacked};
 
 use super::{copy_archive, page};
 
@@ -52,8 +55,35 @@ fn a_second_site_joins_with_the_lines_of_the_readme() -> Result<()> {
         let machines =
             hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
         machines.iter().try_for_each(|machine| copy_archive(machine, "weft"))?;
-        steps.iter().try_for_each(|step| step.follow(&machines))
+        steps.iter().try_for_each(|step| step.follow(&machines))?;
+        log_in(&machines[0], &machines[1])
     })
+}
+
+/// Logs in with OpenSSH at the address that `peer list` shows, which takes `weft expose`.
+fn log_in(client: &Machine, server: &Machine) -> Result<()> {
+    let name = server.host().name();
+    let programs = unpacked::environment()?;
+    server.shell(&format!(
+        "{programs}; cd /run/fabric; ssh-keygen -q -t ed25519 -N '' -f key
+         mkdir -p /run/sshd; echo sshd:x:65534:65534::/run/sshd: >> /etc/passwd
+         $(command -v sshd) -f /dev/null -h $PWD/key -o AuthorizedKeysFile=$PWD/key.pub -o StrictModes=no"
+    ))?;
+    let (address, _) = deadline::until("the address is listed", Duration::from_secs(20), || {
+        let column =
+            client.shell(&format!("weft peer list | awk '$1 == \"{name}\" {{ print $3; exit }}'"))?;
+        Ok(column.trim().parse::<Ipv4Addr>().ok())
+    })?;
+    let ssh = |seconds| {
+        client.shell(&format!(
+            "{programs}; ssh -F none -i /run/fabric/key -o StrictHostKeyChecking=no \
+             -o UserKnownHostsFile=/dev/null -o ConnectTimeout={seconds} {address} hostname"
+        ))
+    };
+    ensure!(ssh(2).is_err(), "the address is open before `weft expose`");
+    server.shell("weft expose")?;
+    ensure!(ssh(30)?.trim() == name);
+    Ok(())
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Result, ensure};
 use weft_api::{Client, Request};
+use weft_tests::dns;
 use weft_tests::host::{cluster, first_address};
 use weft_tests::problems::{Code, follow_remedy, wait_problem};
 use weft_tests::traffic::{ECHO_PORT, Echo, reaches, tcp_round_trip, wait_reaches};
@@ -139,9 +140,10 @@ fn a_gateway_returns_although_the_name_of_its_peer_does_not_resolve() -> Result<
 fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<()> {
     scenario(|fabric| {
         let Sites { east, west, far, .. } = &Sites::new(fabric)?;
-        let status =
-            east.wait_status("it has an address", SOON, |status| status["exposed"][0].is_string())?;
-        let bridge = first_address(status["exposed"][0].as_str().unwrap_or_default())?;
+        let status = east.wait_status("it has an address", SOON, |status| {
+            status["peer"]["bridge_addresses"][0].is_string()
+        })?;
+        let bridge = first_address(status["peer"]["bridge_addresses"][0].as_str().unwrap_or_default())?;
         let mut app = fabric.container("app")?;
         west.attach(&mut app)?;
         wait_reaches(east.netns(), app.address(), SOON)?;
@@ -189,5 +191,31 @@ fn the_next_vlan_of_a_site_does_not_depend_on_its_announcer() -> Result<()> {
         neighbour.launch(&[])?;
         wait_problem(neighbour, Code::PeerUnreachable)?;
         wait_reaches(neighbour.netns(), database.address(), SOON).map(drop)
+    })
+}
+
+#[test]
+fn a_host_has_a_name_only_while_it_is_exposed_and_no_container_has_it() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        cluster(&mut hosts, &[])?;
+        let mut client = fabric.container("client")?;
+        hosts[0].attach(&mut client)?;
+        wait_reaches(hosts[1].netns(), client.address(), SOON)?;
+        let wait_answer = |expected| {
+            let is_right = || Ok(dns::resolve(client.netns(), "host2.weft.internal")? == expected);
+            deadline::until_true(&format!("host2 is {expected:?}"), SOON, is_right).map(drop)
+        };
+        wait_answer(None)?;
+        let bridge = first_address(&hosts[1].expect(&["expose"])?)?;
+        wait_answer(Some(bridge))?;
+        hosts[1].expect(&["hide"])?;
+        wait_answer(None)?;
+        ensure!(!reaches(client.netns(), bridge)? && reaches(hosts[1].netns(), client.address())?);
+
+        hosts[1].expect(&["expose"])?;
+        wait_answer(Some(bridge))?;
+        let mut namesake = fabric.container("namesake")?;
+        wait_answer(Some(hosts[1].attach_with(&mut namesake, &["--name", "host2"])?))
     })
 }

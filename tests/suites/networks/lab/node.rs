@@ -218,7 +218,7 @@ impl<'a> Node<'a> {
             "{:?}",
             status.problems
         );
-        ensure!(!status.exposed.is_empty() || !network.has_bridge_address(self.spec), "no bridge address");
+        ensure!(!status.peer.bridge_addresses.is_empty(), "no bridge address");
         Ok(())
     }
 

@@ -54,7 +54,7 @@ fn from_host(network: &Network, host: Host, to: Address) -> Option<Path> {
         Some(Lan::Back(_)) => return None,
         Some(_) => Path::from(Address::Nic(host.id, Lan::Front(host.site))),
         None if !to.is_overlay() => Path::from(to),
-        None => Path::from(Address::Bridge(host.id)).certain_if(network.has_bridge_address(host)),
+        None => Path::from(Address::Bridge(host.id)),
     };
     Some(Path { is_local: is_local(network, host, to), ..path })
 }
@@ -123,6 +123,7 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
         return Some(Path::from(own));
     }
     let next_hop = network.next_hop(lan)?;
+    let is_router = next_hop.forwards || next_hop.docker || flow.version == Version::V6;
     if network.announcements_of(lan).any(|announcement| announcement.host == next_hop.id) {
         if flow.to.is_overlay() {
             // Docker gives its containers no IPv6 default route.
@@ -130,12 +131,16 @@ fn from_machine(network: &Network, lan: Lan, flow: Flow) -> Option<Path> {
                 matches!(flow.to, Address::Container(id) if network.container(id).runtime == Runtime::Docker);
             return Some(Path::from(own).certain_if(!is_docker || flow.version == Version::V4));
         }
-        if let Some(routed) = by_announcer(network, own, flow.to) {
+        if let Some(mut routed) = by_announcer(network, own, flow.to) {
+            // A subnet that is on-link is reached as before.
+            if is_router && flow.to.lan().is_some_and(|lan| next_hop.is_on(lan)) {
+                routed.sources.push(own);
+                routed.is_certain = false;
+            }
             return Some(routed);
         }
     }
     // Linux answers for each of its addresses on every NIC. A host that was a router before Weft stays one.
-    let is_router = next_hop.forwards || next_hop.docker || flow.version == Version::V6;
     let has_route = flow.to.lan().is_some_and(|lan| is_public(lan) || next_hop.is_on(lan));
     (is_local(network, next_hop, flow.to) || (is_router && has_route))
         .then(|| Path::from(own).certain_if(false))

@@ -48,6 +48,7 @@ pub(crate) fn status() -> Status {
         ..connection(Some("host4"), "[fd00::4]:51234")
     };
     let peer = |name: &str, nickname: &str| Peer {
+        bridge_addresses: vec![[10, 47, 255, 0].into()],
         version: Some("0.1.0".to_owned()),
         name: name.to_owned(),
         nickname: nickname.to_owned(),
@@ -89,6 +90,7 @@ pub(crate) fn status() -> Status {
         version: "0.1.0".to_owned(),
         ready: true,
         peer: ThisPeer {
+            bridge_addresses: Vec::new(),
             name: "8c1f0a3be27d9954".to_owned(),
             nickname: "host1".to_owned(),
             role: Role::Admin,
