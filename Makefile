@@ -75,7 +75,7 @@ test-all: setup-test-all test ## tier 2, before a merge: also every real-host te
 test-without-root: ### for root: `make test` as an ordinary user, with the same build
 	@WEFT_RUN_ALL= tests/without-root.sh $(MAKE) --no-print-directory test
 
-NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
+NIGHTLY := test-timed e2e-internet e2e-chaos e2e-networks e2e-networks-kernel e2e-underlays e2e-soak sim-membership fuzz fuzz-tenant bench-instructions bench-scale check-features e2e-kernel \
   e2e-package e2e-upgrade e2e-podman e2e-names e2e-docker-13 e2e-admission e2e-kubernetes-all e2e-rollout e2e-conformance
 test-nightly: ## tier 3, hours: wall-clock limits, instruction counts, fuzzing, upgrades, other kernels, all Kubernetes modes
 	@WEFT_TIMED=1 WEFT_RUN_ALL=1 $(MAKE) --no-print-directory --keep-going $(or $(PARTS),$(NIGHTLY))
@@ -179,6 +179,11 @@ e2e-networks-kernel: tested ### 20 of them on Linux 6.1, in a virtual machine
 	@tests/setup.sh kernels
 	$(NETWORKS) WEFT_SEEDS=$(or $(SEEDS),20) $(CARGO) --config 'target.$(HOST).runner = ["$(CURDIR)/tests/kernels/run.sh", "$(or $(DEBIAN),12)"]' \
 	  test $(TESTED) --test=networks -- --nocapture $(NETWORKS_TEST)
+
+# SEED=7: the first seed on real hosts; by default, every run has new ones.
+e2e-underlays: tested ### NAT, second networks and VPNs: 500 simulated underlays and 50 real ones
+	WEFT_SEEDS=500 $(CARGO_TEST) $(PLAIN) --lib -- --nocapture sim::tests::underlays
+	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SEEDS=50 RAYON_NUM_THREADS=6 $(RUN_TESTS) --test=e2e -- underlays
 
 # MINUTES=60: how long. SEED=7: draws how the cluster is founded; by default, every run has a new one.
 e2e-soak: build-release setup-test ### five routers for an hour under churn; memory, descriptors, state and kernel objects must stay flat

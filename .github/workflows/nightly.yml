@@ -23,7 +23,7 @@ jobs:
           - test-timed
           - e2e-internet
           - e2e-chaos
-          - e2e-networks e2e-networks-kernel
+          - e2e-networks e2e-networks-kernel e2e-underlays
           - e2e-soak
           - fuzz
           - fuzz-tenant

@@ -21,6 +21,15 @@ mod routes;
 mod settings;
 pub(crate) mod support;
 
+/// An address at which other hosts may reach this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnderlayAddress {
+    /// The address, with the prefix length of its link.
+    pub address: IpNet,
+    /// Whether its interface is that of a VPN or another tunnel.
+    pub is_tunnel: bool,
+}
+
 /// What a router requires of its host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Needs {

@@ -80,6 +80,7 @@ pub use firewall::host_rules::{HostRules, LocalPorts, Masquerade, PortLimits, Sp
 pub use firewall::io::{ConntrackCleaner, Firewall, ForwardChains, ForwardReport, OtherFirewalls};
 pub use firewall::tables::{OwnTable, Stage, permits_tables, policy_table, routing_tables, tables};
 pub use host::Needs;
+pub use host::UnderlayAddress;
 pub use host::io::{Inspector, Prerequisites};
 pub use host::support::Support;
 pub use io::Teardown;

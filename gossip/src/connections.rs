@@ -1,9 +1,8 @@
 //! Peer sessions: sends and receives messages, and closes sessions that time out. It does not interpret gossip
 //! messages. `connector.rs` owns each connection until the remote peer is authenticated and accepted.
 //!
-//! **Duplicate sessions** occur when two peers dial each other at once, or when one side holds a half-open session.
-//! Both sides switch to the newest session once it has answered a ping, and the peer with the lower name closes the
-//! others. So both keep the same session, and neither reports the peer as lost.
+//! **Duplicate sessions** occur when two peers dial each other at once, when one side holds a half-open
+//! session, and when one has found another path. `paths.rs` chooses among them.
 //!
 //! **A new boot ID under a known identity** means a restarted router or a cloned machine. The new connection is held
 //! while the old session is pinged. If the old session answers, the new one is refused as a clone. Otherwise the new
@@ -12,11 +11,12 @@
 mod accept_limiter;
 mod clones;
 mod connector;
+mod paths;
 mod refusals;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "io")]
@@ -24,6 +24,7 @@ pub(crate) use accept_limiter::key as source_key;
 pub(crate) use connector::Connector;
 pub use view::{ConnectionState, ConnectionView};
 
+use crate::addresses::Cost;
 use crate::dialer::Key;
 use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Input, Output};
@@ -60,6 +61,8 @@ pub(crate) enum Event {
     Introduced(ConnectionId, Box<Introduction>),
     /// A session has opened, with the given local address. The mesh must send this router's record to the peer.
     Opened(SessionHandle, Option<SocketAddr>),
+    /// A peer says that it sees this router at this address.
+    Observed(PeerName, IpAddr),
     /// The first session with this peer has been established.
     Gained(PeerName),
     /// The last session with an established peer has ended.
@@ -104,6 +107,10 @@ struct Link {
     queued: usize,
     /// Whether updates were dropped because the peer reads too slowly.
     is_slow: bool,
+    /// The port at which the peer can be dialled on this path; 0 if there is none.
+    dial_port: u16,
+    cost: Cost,
+    frames: paths::Frames,
 }
 
 /// The open sessions with one peer; there is always at least one.
@@ -147,7 +154,7 @@ impl Connections {
         match input {
             Input::Received { connection, bytes } => self.receive(connection, &bytes, now),
             Input::Writable { connection, queued } => self.writable(connection, queued),
-            Input::Migrated { connection, remote } => self.migrated(connection, remote),
+            Input::Migrated { connection, remote } => self.migrated(connection, remote, now),
             Input::Closed { connection, error } => self.closed(connection, error, now),
             Input::Dialed { connection, connected } => self.dialed(connection, connected, now),
             Input::DialFailed { connection, error } => self.dial_failed(connection, &error, now),
@@ -207,11 +214,12 @@ impl Connections {
         }
     }
 
-    fn migrated(&mut self, connection: ConnectionId, remote: SocketAddr) {
+    fn migrated(&mut self, connection: ConnectionId, remote: SocketAddr, now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else { return };
         link.connected.remote = remote;
         let (peer, connected, outbound) = (link.handle.peer, link.connected, link.key.is_some());
         if self.peers.get(&peer).is_some_and(|sessions| sessions.reported == Some(connection)) {
+            self.follow_active(peer, now);
             self.reports.output(Output::Established { peer, connected, outbound });
         }
     }
@@ -351,20 +359,41 @@ impl Connections {
 
     /// Opens the session with an accepted peer. Each side then sends its own record.
     fn open_session(&mut self, connection: ConnectionId, who: &Introduction, now: Instant) {
-        let Some((pending, key)) = self.connector.promote(connection, who, now) else { return };
-        let PendingConnection { connected, mut session, .. } = pending;
+        let Some((pending, key)) = self.connector.promote(connection, who) else { return };
+        let PendingConnection { connected, mut session, path, .. } = pending;
         session.accept();
         let is_cross_site = who.site != self.connector.introduction().site;
         let handle = SessionHandle { peer: who.name(), connection, is_cross_site };
         let liveness = if is_cross_site { Liveness::between_sites(now) } else { Liveness::new(now) };
         let deadline = Some(now + HANDSHAKE_TIMEOUT);
-        let link = Link { handle, connected, key, session, liveness, deadline, queued: 0, is_slow: false };
+        let listen_port = who.gateway.filter(|_| is_cross_site).unwrap_or(who.listen_port);
+        // A NAT may forward another port to the one on which the peer listens.
+        let dial_port = if key.is_some() { connected.remote.port() } else { listen_port };
+        let cost = path.cost_with(who.path);
+        let frames = paths::Frames::Pass;
+        let link = Link {
+            handle,
+            connected,
+            key,
+            session,
+            liveness,
+            deadline,
+            queued: 0,
+            is_slow: false,
+            dial_port,
+            cost,
+            frames,
+        };
         self.links.insert(connection, link);
         self.clones.session_opened(handle.peer);
         let fresh = PeerSessions { boot: who.boot, connections: Vec::new(), reported: None };
         // Insert at the front: an older session stays active until this one has answered a ping.
         self.peers.entry(handle.peer).or_insert(fresh).connections.insert(0, connection);
         self.connector.set_alone(false);
+        self.compare_with_active(handle, who.path.replaces_broken, now);
+        // A peer that names its own address could proxy the sessions of other routers.
+        let observed = who.path.observed.filter(|seen| ![path.local, path.observed].contains(&Some(*seen)));
+        self.reports.events.extend(observed.map(|seen| Event::Observed(handle.peer, seen)));
         self.reports.events.push_back(Event::Opened(handle, connected.local));
         self.ask(connection, |liveness| liveness.measure(now));
         self.receive(connection, &[], now); // Process bytes buffered before the accept.
@@ -421,22 +450,7 @@ impl Connections {
         if !self.links.get_mut(&from.connection).is_some_and(|link| link.liveness.pong(nonce, now)) {
             return;
         }
-        let Some(peer) = self.peers.get_mut(&from.peer) else { return };
-        let newest = peer.connections.iter().max().copied().unwrap_or(from.connection);
-        // Check the newest session even if this pong came on another: it may have answered a ping earlier.
-        let usable = self.links.get(&newest).is_some_and(|link| link.liveness.rtt().is_some());
-        if usable && peer.connections.len() > 1 {
-            peer.connections.sort_unstable();
-            let older = peer.connections.clone().into_iter().filter(|other| *other != newest);
-            if peer.reported.is_some() {
-                self.report_established(from.peer);
-            }
-            if self.me < from.peer {
-                older.for_each(|other| {
-                    self.end(other, &"replaced by a newer session with the same peer".into(), now)
-                });
-            }
-        }
+        self.choose_session(from.peer, now);
         for (held, who) in self.connector.held(from.peer) {
             self.clones.insert(from.peer, who.boot);
             self.connector.refuse(held, &Refusal::Clone(from.peer), &mut self.reports, now);
@@ -450,13 +464,17 @@ impl Connections {
     /// Reschedules a link's timer. Must be called whenever one of its deadlines moves earlier.
     fn plan(&mut self, connection: ConnectionId) {
         let Some(link) = self.links.get(&connection) else { return };
-        self.timers.set(connection, link.deadline.into_iter().chain([link.liveness.due()]).min());
+        self.timers.set(
+            connection,
+            [link.deadline, link.frames.deadline(), Some(link.liveness.due())].into_iter().flatten().min(),
+        );
     }
 
     /// Handles the expired timers of all connections.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         while let Some(connection) = self.timers.take_due(now) {
             self.check_link(connection, now);
+            self.check_frames(connection, now);
             self.plan(connection);
         }
         self.connector.handle_timeout(&mut self.reports, now);
@@ -486,7 +504,7 @@ impl Connections {
     /// Closes the sessions with a removed peer, and drops its dial targets.
     pub(crate) fn forget_peer(&mut self, peer: PeerName, dial_targets: &[Target], now: Instant) {
         self.close_sessions(peer, &ConnectionError::Removed, now);
-        if let Some(attempt) = self.connector.dialer.forget_peer(peer, dial_targets, now) {
+        for attempt in self.connector.dialer.forget_peer(peer, dial_targets, now) {
             self.end(attempt, &ConnectionError::Removed, now);
         }
     }
@@ -510,10 +528,17 @@ impl Connections {
         self.reports.output(Output::Close { connection });
         let name = link.handle.peer;
         let Some(peer) = self.peers.get_mut(&name) else { return };
+        let was_active = peer.connections.last() == Some(&connection);
         peer.connections.retain(|other| *other != connection);
         let was_reported = peer.reported.is_some();
         if let Some(other) = peer.connections.last().and_then(|other| self.links.get(other)) {
             self.reports.events.push_back(Event::NeedsResync(other.handle)); // Messages in flight are lost.
+            if was_active {
+                self.follow_active(name, now);
+            } else if let Some(key) = &link.key {
+                // The address may have been dialled for a better path, which is then still wanted.
+                self.connector.dialer.retry(key, &mut self.connector.entropy, now);
+            }
             if was_reported {
                 self.report_established(name);
             }
@@ -522,7 +547,8 @@ impl Connections {
         self.peers.remove(&name);
         self.connector.set_alone(self.peers.is_empty());
         self.clones.last_session_ended(name, now);
-        self.connector.dialer.peer_lost(name, &mut self.connector.entropy, now);
+        let has_timed_out = link.liveness.due() <= now;
+        self.connector.dialer.peer_lost(name, has_timed_out, &mut self.connector.entropy, now);
         if was_reported {
             self.reports.counters.sessions_lost += 1;
             self.reports.events.push_back(Event::Lost(name));

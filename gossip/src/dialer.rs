@@ -6,22 +6,22 @@
 //!     └──── backoff ◄───┘                     └──► waiting, and due now
 //! ```
 //!
-//! Each candidate has at most one dial in progress, and `window.rs` limits the total. A target known to belong to a
-//! peer is idle while that peer has any session. When two peers discover each other, the one with the lower name dials
-//! at once and the other a little later, so that simultaneous dials are rare.
+//! A candidate is one address. It has its own backoff and at most one dial in progress, and `window.rs`
+//! limits the total. While a peer has a session, only its cheaper addresses are dialled (`peers.rs`).
 
 mod backoff;
+mod peers;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::addresses::Cost;
 use crate::error::{ConnectionError, Refusal};
 use crate::event::ConnectionId;
 use crate::identity::Entropy;
 use crate::peer::PeerName;
-use crate::record::ADDRESS_LIMIT;
 use crate::target::{Target, TransportKind};
 use crate::timers::Timers;
 use backoff::{Backoff, Priority};
@@ -29,31 +29,39 @@ use window::Window;
 
 /// Retry interval for a target that is this router itself: its DNS name may later resolve to another host.
 const OURSELVES_INTERVAL: Duration = Duration::from_secs(60);
-/// Jitter for the first dial, so that routers that discover a peer together do not all dial it at once.
-const SPREAD: Duration = Duration::from_millis(50);
+/// The head start of each address over the next one, as in Happy Eyeballs (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
 /// How long a target must be unreachable before it is reported. When routers start together, the first dials often
 /// fail because the remote router is not listening yet.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// When two peers discover each other, the one with the higher name delays its dial by this long, so that they do not
-/// dial simultaneously.
-const HIGHER_NAME_DELAY: Duration = Duration::from_millis(400);
 /// A router with at most this many targets redials a lost one every second. Such a target is usually the first host of
 /// the cluster, which lists no peers itself. If it has lost its state, only these dials lead it back to its cluster.
 const FEW_TARGETS: usize = 3;
 
-/// Identifies a dial candidate: a configured target or a discovered peer.
+/// Identifies a dial candidate: a target, or one address of a discovered peer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Target(Target),
-    Peer(PeerName),
+    Peer(PeerName, Target),
 }
 
-/// The dial state of one target or peer.
+impl Key {
+    pub(crate) fn target(&self) -> &Target {
+        let (Self::Target(target) | Self::Peer(_, target)) = self;
+        target
+    }
+}
+
+/// The dial state of one address.
 #[derive(Debug, Default)]
 pub(crate) struct Candidate {
-    /// The addresses to dial: one for a target, and any number for a peer, tried round robin.
-    dial_targets: Vec<Target>,
-    target_index: usize,
+    /// Whether the target comes from a token, and not from the operator.
+    pub(crate) is_hint: bool,
+    /// The estimate for an address of a peer, until a session there shows the real cost.
+    cost: Cost,
+    was_dialled: bool,
+    /// Until when no session moves here, because no frames have passed, and for how long that was.
+    avoided: Option<(Instant, Duration)>,
     pub(crate) attempt: Option<ConnectionId>,
     /// Whether this router's credentials have changed since the last dial began.
     has_stale_credentials: bool,
@@ -75,19 +83,15 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    /// The address of the current or next dial.
-    pub(crate) fn dial_target(&self) -> Option<&Target> {
-        self.dial_targets.get(self.target_index % self.dial_targets.len().max(1))
+    /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's addresses.
+    fn refers_to(&self, key: &Key, peer: PeerName, dial_targets: &[Target]) -> bool {
+        let known = |address| dial_targets.iter().any(|target| target.address() == Some(address));
+        let mut addresses = self.address.into_iter().chain(key.target().address());
+        self.peer.map_or_else(|| addresses.any(known), |answered| answered == peer)
     }
 
-    /// Returns whether this candidate is known to refer to `peer`, by name or by one of the peer's addresses.
-    fn refers_to(&self, peer: PeerName, dial_targets: &[Target]) -> bool {
-        let known = |address: SocketAddr| {
-            dial_targets.iter().filter_map(Target::address).any(|dial_target| dial_target == address)
-        };
-        let mut addresses =
-            self.address.into_iter().chain(self.dial_targets.iter().filter_map(Target::address));
-        self.peer.map_or_else(|| addresses.any(known), |answered| answered == peer)
+    pub(crate) fn is_refused(&self) -> bool {
+        self.error.as_ref().is_some_and(is_refusal)
     }
 }
 
@@ -107,8 +111,9 @@ pub(crate) struct Dialer {
     pub(crate) window: Window,
     /// Whether no dial may start.
     pub(crate) is_paused: bool,
-    /// Peers that have a session.
-    connected: BTreeSet<PeerName>,
+    peers: BTreeMap<PeerName, peers::Peer>,
+    /// Whether the router has yet to learn the address that its NAT gives it.
+    pub(crate) seeks_own_address: bool,
 }
 
 impl Dialer {
@@ -120,14 +125,21 @@ impl Dialer {
             attempts: 0,
             window: Window::default(),
             is_paused: false,
-            connected: BTreeSet::new(),
+            peers: BTreeMap::new(),
+            seeks_own_address: false,
         }
     }
 
     /// The configured targets.
     pub(crate) fn targets(&self) -> Vec<Target> {
-        let target = |key: &Key| if let Key::Target(target) = key { Some(target.clone()) } else { None };
-        self.candidates.keys().map_while(target).collect() // Target keys sort before peer keys.
+        self.targets_where(|candidate| !candidate.is_hint)
+    }
+
+    /// The targets and hints for which `is_chosen` holds.
+    pub(crate) fn targets_where(&self, is_chosen: impl Fn(&Candidate) -> bool) -> Vec<Target> {
+        // Target keys sort before peer keys.
+        let targets = self.candidates.iter().take_while(|(key, _)| matches!(key, Key::Target(_)));
+        targets.filter(|(_, candidate)| is_chosen(candidate)).map(|(key, _)| key.target().clone()).collect()
     }
 
     pub(crate) fn candidates(&self) -> impl Iterator<Item = (&Key, &Candidate)> {
@@ -136,15 +148,22 @@ impl Dialer {
 
     /// Adds a target and dials it now. For an existing target, resets the backoff.
     pub(crate) fn add_target(&mut self, target: Target, now: Instant) {
-        let key = Key::Target(target.clone());
+        let key = Key::Target(target);
         let candidate = self.candidates.entry(key.clone()).or_default();
-        candidate.dial_targets = vec![target];
         candidate.backoff.reset();
         candidate.ourselves = false;
         candidate.is_vacant = false;
-        let rests = candidate.peer.is_some_and(|peer| self.connected.contains(&peer));
-        if candidate.attempt.is_none() && !rests {
-            self.waiting.set(key, Some(now));
+        candidate.is_hint = false;
+        self.schedule(&key, now);
+    }
+
+    /// Adds addresses for the first contact, and dials them in order.
+    pub(crate) fn add_hints(&mut self, hints: &[Target], now: Instant) {
+        for (position, hint) in (0..).zip(hints) {
+            let key = Key::Target(hint.clone());
+            let new = || Candidate { is_hint: true, ..Candidate::default() };
+            self.candidates.entry(key.clone()).or_insert_with(new).backoff.reset();
+            self.schedule(&key, now + STAGGER * position);
         }
     }
 
@@ -172,70 +191,9 @@ impl Dialer {
         attempt
     }
 
-    /// Records a peer's listen addresses. If the peer has `restarted` or has a new address, its backoff is reset.
-    pub(crate) fn learn(
-        &mut self,
-        peer: PeerName,
-        dial_targets: &[Target],
-        restarted: bool,
-        entropy: &mut Entropy,
-        now: Instant,
-    ) {
-        if dial_targets.is_empty() || peer == self.me {
-            return;
-        }
-        let key = Key::Peer(peer);
-        let candidate = self.candidates.entry(key.clone()).or_default();
-        let mut changed = restarted || candidate.peer.is_none();
-        candidate.peer = Some(peer);
-        for dial_target in dial_targets.iter().rev() {
-            if !candidate.dial_targets.contains(dial_target) {
-                candidate.dial_targets.insert(0, dial_target.clone());
-                changed = true;
-            }
-        }
-        candidate.dial_targets.truncate(ADDRESS_LIMIT);
-        if changed && candidate.attempt.is_none() && !self.connected.contains(&peer) {
-            candidate.backoff.reset();
-            self.waiting.set_no_later(key, now + self.first_delay(peer, entropy));
-        }
-    }
-
-    /// Forgets a peer that left the mesh. Its configured targets become vacant, unless another peer has answered there
-    /// since. Returns the dial that the caller must cancel.
-    pub(crate) fn forget_peer(
-        &mut self,
-        peer: PeerName,
-        dial_targets: &[Target],
-        now: Instant,
-    ) -> Option<ConnectionId> {
-        self.connected.remove(&peer);
-        for (key, candidate) in self.candidates.range_mut(..Key::Peer(PeerName::from_u64(0))) {
-            if candidate.refers_to(peer, dial_targets) {
-                candidate.peer = None;
-                candidate.is_vacant = true;
-                if candidate.attempt.is_none() {
-                    self.waiting.set(key.clone(), Some(now + backoff::FIRST));
-                }
-            }
-        }
-        self.drop_key(&Key::Peer(peer))
-    }
-
     /// The configured targets whose peer has left the mesh.
     pub(crate) fn vacant_targets(&self) -> Vec<Target> {
-        let mut targets = self.targets();
-        targets.retain(|target| self.candidates[&Key::Target(target.clone())].is_vacant);
-        targets
-    }
-
-    /// The QUIC addresses of the discovered gateways, the latest of each first.
-    pub(crate) fn gateways(&self) -> impl Iterator<Item = (PeerName, SocketAddr)> {
-        let peers = self.candidates.range(Key::Peer(PeerName::from_u64(0))..);
-        peers.flat_map(|(_, candidate)| {
-            let quic = candidate.dial_targets.iter().filter(|to| to.transport() == TransportKind::Quic);
-            quic.filter_map(|to| candidate.peer.zip(to.address()))
-        })
+        self.targets_where(|candidate| candidate.is_vacant)
     }
 
     /// Marks a configured target as vacant.
@@ -258,9 +216,15 @@ impl Dialer {
     /// Starts the most overdue dial, if any, and assigns it the connection ID `id`.
     pub(crate) fn start_next(&mut self, id: ConnectionId, now: Instant) -> Option<(Key, Target)> {
         self.due()?;
-        let key = self.waiting.take_due(now)?;
+        let mut key = self.waiting.take_due(now)?;
+        // The search for better paths leaves half of the window to the peers that have none.
+        while self.session_cost(&key).is_some() && 2 * self.attempts >= self.window.size() {
+            self.waiting.set(key, Some(now + backoff::FIRST));
+            key = self.waiting.take_due(now)?;
+        }
         let candidate = self.candidates.get_mut(&key)?;
-        let target = candidate.dial_target()?.clone();
+        let target = key.target().clone();
+        candidate.was_dialled = true;
         candidate.attempt = Some(id);
         candidate.has_stale_credentials = false;
         candidate.tried_since.get_or_insert(now);
@@ -284,16 +248,17 @@ impl Dialer {
         now: Instant,
     ) -> bool {
         let has_few_targets = !matches!(self.candidates.keys().nth(FEW_TARGETS), Some(Key::Target(_)));
+        let is_quic = key.target().transport() == TransportKind::Quic;
+        let is_speculative = self.session_cost(key).is_some() || is_quic && !self.is_last_used(key);
         let Some(candidate) = self.end_attempt(key) else { return false };
         if candidate.has_stale_credentials && is_refusal(&error) {
             self.schedule(key, now);
             return false;
         }
-        let is_quic = candidate.dial_target().is_some_and(|target| target.transport() == TransportKind::Quic);
         let priority = match key {
             Key::Target(_) if has_few_targets && candidate.peer.is_some() => Priority::Urgent,
-            Key::Peer(_) if is_quic => Priority::Speculative,
-            Key::Target(_) | Key::Peer(_) => Priority::Normal,
+            Key::Peer(..) if is_speculative => Priority::Speculative,
+            Key::Target(_) | Key::Peer(..) => Priority::Normal,
         };
         let lasts = candidate.tried_since.is_some_and(|since| now >= since + REPORT_AFTER);
         let is_expected = matches!(key, Key::Target(_)) && !candidate.is_vacant;
@@ -302,18 +267,24 @@ impl Dialer {
             candidate.reported = Some(error.clone());
         }
         candidate.error = Some(error);
-        candidate.target_index = candidate.target_index.wrapping_add(1);
         let retry = now + candidate.backoff.next(priority, now, entropy);
         let is_scheduled = self.schedule(key, retry);
         is_reportable && is_scheduled
     }
 
-    /// Schedules a candidate's next dial, unless its peer has a session. Returns whether it did.
+    /// Schedules another dial, if it is needed, to a candidate whose session has lost to another one.
+    pub(crate) fn retry(&mut self, key: &Key, entropy: &mut Entropy, now: Instant) {
+        let has_led_to_its_peer = |candidate: &&mut Candidate| candidate.cost != Cost::BROKEN;
+        let Some(candidate) = self.candidates.get_mut(key).filter(has_led_to_its_peer) else { return };
+        let delay = candidate.backoff.next(Priority::Speculative, now, entropy);
+        self.schedule(key, now + delay);
+    }
+
+    /// Schedules a candidate's next dial, no sooner than `time`, if it needs one. Returns whether it does.
     fn schedule(&mut self, key: &Key, time: Instant) -> bool {
-        let peer = self.candidates.get(key).and_then(|candidate| candidate.peer);
-        let is_needed = peer.is_none_or(|peer| !self.connected.contains(&peer));
-        self.waiting.set(key.clone(), is_needed.then_some(time));
-        is_needed
+        let due = self.next_dial(key, time);
+        self.waiting.set(key.clone(), due);
+        due.is_some()
     }
 
     /// Records that a handshake failed with a cluster secret mismatch, so that the next dial tries the next secret.
@@ -339,28 +310,18 @@ impl Dialer {
     /// Records that a dial has reached this router itself.
     pub(crate) fn ourselves(&mut self, key: &Key, now: Instant) {
         let Some(candidate) = self.end_attempt(key) else { return };
-        if let (Key::Peer(peer), Some(address), 2..) = (key, candidate.address, candidate.dial_targets.len())
-        {
-            return self.address_moved(*peer, address, now);
+        if matches!(key, Key::Peer(..)) {
+            return self.address_moved(key);
         }
         candidate.ourselves = true;
         candidate.error = Some(ConnectionError::Refused(Refusal::Ourselves));
         self.waiting.set(key.clone(), Some(now + OURSELVES_INTERVAL));
     }
 
-    /// Records that a dial to `peer` has reached another router, which now has that address. Tries the next address.
-    pub(crate) fn address_moved(&mut self, peer: PeerName, address: SocketAddr, now: Instant) {
-        let key = Key::Peer(peer);
-        let Some(candidate) = self.end_attempt(&key) else { return };
-        candidate.dial_targets.retain(|target| target.address() != Some(address));
-        if !candidate.dial_targets.is_empty() && !self.connected.contains(&peer) {
-            self.waiting.set(key, Some(now + SPREAD));
-        }
-    }
-
     /// Records that a dial succeeded and that the candidate is `peer`.
-    pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName) {
+    pub(crate) fn succeeded(&mut self, key: &Key, peer: PeerName, cost: Cost) {
         if let Some(candidate) = self.end_attempt(key) {
+            candidate.cost = cost;
             candidate.ourselves = false;
             candidate.is_vacant = false;
             candidate.peer = Some(peer);
@@ -371,44 +332,6 @@ impl Dialer {
         let candidate = self.candidates.get_mut(key)?;
         self.attempts -= usize::from(candidate.attempt.take().is_some());
         Some(candidate)
-    }
-
-    /// Stops dialling all candidates of a peer that now has a session, inbound or outbound.
-    pub(crate) fn peer_connected(&mut self, peer: PeerName, now: Instant) {
-        self.connected.insert(peer);
-        for key in self.candidates_of(peer) {
-            self.waiting.set(key.clone(), None);
-            if let Some(candidate) = self.candidates.get_mut(&key) {
-                candidate.error = None;
-                (candidate.tried_since, candidate.reported) = (None, None);
-                candidate.backoff.reset();
-                candidate.backoff.expect_soon(now);
-            }
-        }
-    }
-
-    /// Resumes dialling all candidates of a peer that has lost its last session.
-    pub(crate) fn peer_lost(&mut self, peer: PeerName, entropy: &mut Entropy, now: Instant) {
-        self.connected.remove(&peer);
-        let due = now + self.first_delay(peer, entropy);
-        for key in self.candidates_of(peer) {
-            let Some(candidate) = self.candidates.get_mut(&key) else { continue };
-            candidate.backoff.reset();
-            if candidate.attempt.is_none() {
-                self.waiting.set(key, Some(due));
-            }
-        }
-    }
-
-    fn candidates_of(&self, peer: PeerName) -> Vec<Key> {
-        let targets = self.candidates.range(..Key::Peer(PeerName::from_u64(0)));
-        let targets = targets.filter(|(_, candidate)| candidate.peer == Some(peer));
-        targets.map(|(key, _)| key.clone()).chain([Key::Peer(peer)]).collect()
-    }
-
-    fn first_delay(&self, peer: PeerName, entropy: &mut Entropy) -> Duration {
-        let jitter = SPREAD.mul_f64(entropy.fraction());
-        if self.me < peer { jitter } else { HIGHER_NAME_DELAY + 4 * jitter }
     }
 }
 

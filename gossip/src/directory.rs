@@ -311,7 +311,7 @@ impl Directory {
     fn member_change_by(&self, entry: &Entry) -> Option<MemberChange> {
         let Entry::Record(Signed { record, .. }) = entry else { return Some(MemberChange::Departure) };
         let is_known = self.record(record.name).is_some_and(|known| {
-            known.location() == record.location() && known.addresses() == record.addresses()
+            known.location() == record.location() && known.mesh_addresses() == record.mesh_addresses()
         });
         (!is_known).then_some(MemberChange::Address)
     }

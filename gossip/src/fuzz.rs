@@ -132,6 +132,7 @@ impl Harness {
             discovery: true,
             targets: Vec::new(),
             cluster_entries: crate::EntryBatch::default(),
+            known_addresses: Vec::new(),
             directory: Vec::new(),
         }
     }

@@ -13,6 +13,9 @@
 
 mod schema;
 
+use std::net::IpAddr;
+
+use crate::addresses::Cost;
 use crate::cluster_id::ClusterId;
 use crate::error::{Party, Refusal};
 use crate::identity::{Identity, Scheme};
@@ -123,6 +126,27 @@ pub(crate) struct Introduction {
     nickname: String,
     /// Whether the sender has no session. Of two routers of different clusters, such a one is the stray.
     pub(crate) is_alone: bool,
+    pub(crate) path: PathView,
+}
+
+/// A connection, as one of its ends sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct PathView {
+    /// The address of this end, if the kernel reports it.
+    pub(crate) local: Option<IpAddr>,
+    /// The address of the other end.
+    pub(crate) observed: Option<IpAddr>,
+    pub(crate) cost: Cost,
+    /// Whether this end has dialled because no frames pass on the path of the current session.
+    pub(crate) replaces_broken: bool,
+}
+
+impl PathView {
+    /// Returns the cost of the session. The other end computes the same.
+    pub(crate) fn cost_with(self, other: Self) -> Cost {
+        let is_translated = |one: Self, two: Self| one.local.is_some() && one.local != two.observed;
+        Cost::of_session(self.cost, other.cost, is_translated(self, other) || is_translated(other, self))
+    }
 }
 
 impl Introduction {
@@ -140,6 +164,7 @@ impl Introduction {
             cluster_id: None,
             nickname: record.nickname.clone(),
             is_alone: true,
+            path: PathView::default(),
         }
     }
 

@@ -32,6 +32,7 @@
 //! assert!(sim.run_until(Duration::from_secs(30), connected).is_some());
 //! ```
 
+mod addresses;
 mod anti_entropy;
 mod cluster_entries;
 mod cluster_id;
@@ -74,6 +75,7 @@ pub mod io;
 #[cfg(feature = "sim")]
 pub mod sim;
 
+pub use addresses::{Nic, is_private};
 pub use cluster_entries::{Author, ClusterEntries, ClusterEntry, EntryBatch, EntryChange, EntryError};
 pub use cluster_id::{ClusterId, ClusterIdError};
 pub use connections::{ConnectionState, ConnectionView};

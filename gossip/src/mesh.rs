@@ -25,10 +25,10 @@ mod cluster;
 mod config;
 mod entries;
 mod former;
-mod gateways;
 mod keys;
 mod kinds;
 mod members;
+mod paths;
 mod removal;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -130,18 +130,24 @@ impl Mesh {
         if let Some(id) = config.cluster_id {
             mesh.set_cluster_id(id, now);
         }
-        if mesh.records().next().is_some() || !config.targets.is_empty() {
+        if mesh.records().next().is_some() || !config.targets.is_empty() || !config.known_addresses.is_empty()
+        {
             mesh.expect_peers(now);
         }
         mesh.follow_keys(now);
         mesh.review_members(now);
         let has_members = mesh.records().any(|record| !mesh.is_admin(record.name));
         mesh.was_among_members = has_members;
+        mesh.connections.connector.nics.is_bound = !config.addresses.is_empty();
+        for target in config.targets {
+            mesh.connections.connector.dialer.add_target(target, now);
+        }
+        mesh.recall(config.known_addresses, now);
         for peer in mesh.records().map(|record| record.name).collect::<Vec<_>>() {
             mesh.reachability.mark(peer);
             mesh.seek_session(peer, false, now);
         }
-        mesh.add_targets(config.targets, now);
+        mesh.advance(now);
         mesh
     }
 
@@ -210,6 +216,7 @@ impl Mesh {
                 Event::Message(from, message) => self.take_anti_entropy_message(from, message, now),
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
+                Event::Observed(peer, address) => self.observed(peer, address, now),
                 Event::NeedsResync(session) => self.resync(session, now),
                 Event::Gained(peer) => self.session_began(peer, now),
                 Event::Lost(peer) => self.session_ended(peer, now),
@@ -284,12 +291,16 @@ impl Mesh {
         if !self.is_new(owner, Stamp::of_record(update.incarnation, update.version)) {
             return;
         }
+        let addresses = self.record(owner).map(Record::mesh_addresses);
         match self.directory.apply(&update).map(|signed| self.merge(Entry::Record(signed), now)) {
             Some(Merge::Newer) => {
                 if from.peer == owner {
                     self.drop_former_records(owner);
                 }
                 self.record_changed(from, owner, Gossip::Update(update), now);
+                if self.record(owner).map(Record::mesh_addresses) != addresses {
+                    self.discover(owner, false, now);
+                }
             }
             Some(_) | None => self.connections.send(from.connection, &Message::Want(vec![owner])),
         }
@@ -341,12 +352,15 @@ impl Mesh {
 
     /// Dials a discovered peer, and schedules probes through relays in case the dial fails.
     fn seek_session(&mut self, peer: PeerName, restarted: bool, now: Instant) {
-        let Some(record) = self.reachability.lacking_session(&self.directory, peer) else { return };
+        let has_addresses = self.discover(peer, restarted, now);
+        if self.reachability.lacking_session(&self.directory, peer).is_none() {
+            return;
+        }
         let has_connected = self.connections.session(peer).is_some();
         if restarted && !has_connected {
             self.load.count(now);
         }
-        let is_dialled = has_connected || self.connections.connector.discover(record, restarted, now);
+        let is_dialled = has_connected || has_addresses;
         self.reachability.relayed.watch(peer, if is_dialled { now + DIAL_TIME } else { now });
     }
 
@@ -410,17 +424,13 @@ impl Mesh {
         self.reachability.session_began(peer);
         self.load.count(now);
         self.anti_entropy.prefer(peer, now);
+        self.drop_hints(now);
     }
 
-    /// Handles the end of the last session with a peer, which may have advertised more addresses since it began.
+    /// Handles the end of the last session with a peer.
     fn session_ended(&mut self, peer: PeerName, now: Instant) {
         self.reachability.session_ended(&self.directory, peer, now);
         self.anti_entropy.interrupt(peer, now);
-        // From another site, these would mostly be private addresses.
-        if let Some(record) = self.directory.record(peer).filter(|record| record.site == self.own.record.site)
-        {
-            self.connections.connector.discover(record, false, now);
-        }
     }
 
     /// Sends our record and our hashes to a peer that may have missed messages.

@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::addresses::{LOCAL_LIMIT, MeshAddresses, Nic, Observations};
 use crate::directory::{Directory, Entry, Signed};
 use crate::identity::Identity;
 use crate::mesh::{Counters, MeshConfig};
-use crate::peer::Incarnation;
+use crate::peer::{Incarnation, PeerName};
 use crate::reachability::RelayedPeers;
-use crate::record::{ADDRESS_LIMIT, MeshAddresses, NAME_LIMIT, NoSession, Record, Signature};
+use crate::record::{NAME_LIMIT, NoSession, Record, Signature};
 use crate::record_entries::RecordEntries;
 use crate::wire::{Gossip, Update};
 
@@ -27,6 +28,7 @@ pub(crate) struct OwnRecord {
     pub(crate) identity: Identity,
     /// The port to advertise with the local addresses of our sessions; `None` if the addresses are configured.
     seen_port: Option<u16>,
+    pub(crate) observations: Observations,
     due: Option<Instant>,
     published: Option<Instant>,
     raised: Option<Instant>,
@@ -60,13 +62,21 @@ impl OwnRecord {
             gateway: config.gateway,
             entries: RecordEntries::default(),
         };
-        record.entries.set(&(), Some(&MeshAddresses(config.addresses.clone())));
+        let saved = directory.record(identity.name()).map(Record::mesh_addresses).unwrap_or_default();
+        let observations = Observations::restore(&saved.observed);
+        let addresses = MeshAddresses {
+            observed: saved.observed,
+            port: config.listen_port,
+            ..MeshAddresses::of(config.addresses.clone())
+        };
+        record.entries.set(&(), Some(&addresses));
         directory.keep(Entry::Record(Signed::new(record.clone(), &identity)));
         let seen_port = Some(config.listen_port).filter(|port| *port != 0 && record.addresses().is_empty());
         Self {
             record,
             identity,
             seen_port,
+            observations,
             due: None,
             published: None,
             raised: None,
@@ -93,11 +103,45 @@ impl OwnRecord {
     pub(crate) fn advertise(&mut self, local: IpAddr, now: Instant) {
         let Some(port) = self.seen_port else { return };
         let address = SocketAddr::new(local.to_canonical(), port);
-        let mut addresses = self.record.addresses();
-        if !address.ip().is_unspecified() && addresses.len() < ADDRESS_LIMIT && !addresses.contains(&address)
-        {
-            addresses.push(address);
-            self.record.entries.set(&(), Some(&MeshAddresses(addresses)));
+        self.edit_addresses(now, |MeshAddresses { local, .. }| {
+            if !address.ip().is_unspecified() && local.len() < LOCAL_LIMIT && !local.contains(&address) {
+                local.push(address);
+            }
+        });
+    }
+
+    /// Advertises the host's interfaces, and withdraws the addresses that they have lost.
+    pub(crate) fn set_nics(&mut self, nics: &[Nic], now: Instant) {
+        let is_configured = self.seen_port.is_none();
+        self.edit_addresses(now, |addresses| {
+            let before = std::mem::replace(&mut addresses.nics, nics.to_vec());
+            let has =
+                |all: &[Nic], local: &SocketAddr| all.iter().any(|nic| nic.address.addr() == local.ip());
+            addresses.local.retain(|local| is_configured || has(nics, local) || !has(&before, local));
+        });
+    }
+
+    /// Advertises the address at which a peer sees this router, if a NAT has changed it.
+    pub(crate) fn observe(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
+        let MeshAddresses { local, nics, .. } = self.record.mesh_addresses();
+        let mut own = local.iter().map(SocketAddr::ip).chain(nics.iter().map(|nic| nic.address.addr()));
+        if own.any(|own| own == address) {
+            return;
+        }
+        self.observations.vote(peer, address);
+        let latest = self.observations.addresses();
+        self.edit_addresses(now, |MeshAddresses { observed, .. }| {
+            // A new order alone is not worth a message to every peer.
+            if latest.len() != observed.len() || latest.iter().any(|address| !observed.contains(address)) {
+                *observed = latest;
+            }
+        });
+    }
+
+    fn edit_addresses(&mut self, now: Instant, edit: impl FnOnce(&mut MeshAddresses)) {
+        let mut addresses = self.record.mesh_addresses();
+        edit(&mut addresses);
+        if self.record.entries.set(&(), Some(&addresses)) {
             self.changed(now);
         }
     }

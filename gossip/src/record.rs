@@ -4,16 +4,15 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::addresses::MeshAddresses;
 use crate::identity::{Identity, SIGNATURE, Scheme};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::record_entries::{RecordEntries, RecordEntry};
-use crate::schema::{Schema, Unreadable, messages as wire};
+use crate::schema::{Schema, Unreadable};
 use crate::target::Target;
 
 /// Maximum length of a nickname or site name, in bytes.
 pub(crate) const NAME_LIMIT: usize = 256;
-/// Maximum number of addresses that a router advertises for its mesh port.
-pub(crate) const ADDRESS_LIMIT: usize = 16;
 
 /// The state that a router publishes about itself. It is signed, so only its owner can change it. Its fields are
 /// frozen, because relays encode it again: new facts are entries.
@@ -41,26 +40,6 @@ pub struct Record {
     pub entries: RecordEntries,
 }
 
-/// The addresses that a router advertises for its mesh port.
-pub(crate) struct MeshAddresses(pub(crate) Vec<SocketAddr>);
-
-impl RecordEntry for MeshAddresses {
-    const KIND: u16 = 0xff00;
-    type Id = ();
-}
-
-impl Schema for MeshAddresses {
-    type Wire = wire::MeshAddresses;
-
-    fn to_wire(&self) -> Self::Wire {
-        Self::Wire { addresses: self.0.to_wire() }
-    }
-
-    fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
-        Schema::from_wire(wire.addresses).map(Self)
-    }
-}
-
 /// A record entry that reports a missing session. Its ID is the peer that the record's owner is not connected to.
 pub(crate) struct NoSession;
 
@@ -80,15 +59,23 @@ pub(crate) fn keep_session(one: Location<'_>, two: Location<'_>) -> bool {
 }
 
 impl Record {
-    /// The advertised addresses of the mesh port: at most 16.
+    /// The local addresses at which the router has had sessions, or the configured one: at most 16.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        let addresses = self.entries.get::<MeshAddresses>(&()).readable().into_iter();
-        addresses.flat_map(|addresses| addresses.0).take(ADDRESS_LIMIT).collect()
+        self.mesh_addresses().local
+    }
+
+    /// Every address that is worth a dial, those on tunnels last. Some are only the word of a peer.
+    pub fn contacts(&self) -> Vec<SocketAddr> {
+        self.mesh_addresses().all()
+    }
+
+    pub(crate) fn mesh_addresses(&self) -> MeshAddresses {
+        self.entries.get(&()).readable().unwrap_or_default()
     }
 
     /// The targets at which a router in `from_site` can dial the router that owns this record.
     pub(crate) fn dial_targets(&self, from_site: &str) -> Vec<Target> {
-        self.addresses()
+        self.contacts()
             .into_iter()
             .map(|address| Target::of_router(address, self.location(), from_site))
             .collect()
@@ -149,7 +136,7 @@ pub(crate) mod tests {
 
     pub(crate) fn record(identity: &Identity) -> Record {
         let mut record = crate::script::record(identity);
-        record.entries.set(&(), Some(&MeshAddresses(vec!["10.0.0.1:6783".parse().unwrap()])));
+        record.entries.set(&(), Some(&MeshAddresses::of(vec!["10.0.0.1:6783".parse().unwrap()])));
         record
     }
 

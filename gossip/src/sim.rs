@@ -1,6 +1,7 @@
 //! A deterministic simulator (feature `sim`): many production meshes in one process, in virtual time, with cheap keys.
 //!
-//! Every node has one address. Connections model TCP: bytes arrive in order after some latency, a dead process refuses
+//! Every node has one address, unless there is an [`Underlay`].
+//! Connections model TCP: bytes arrive in order after some latency, a dead process refuses
 //! or resets them, and data stalls on a cut path. One seed determines every latency and key, so runs are reproducible.
 //!
 //! The caller acts as the application of every node: [`Sim::step`] returns the events of the meshes, and [`Sim::act`]
@@ -8,6 +9,7 @@
 
 pub mod measurements;
 mod network;
+pub mod underlay;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
@@ -15,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use crate::addresses::Nic;
 use crate::cluster_entries::EntryBatch;
 use crate::cluster_id::ClusterId;
 use crate::event::Output;
@@ -25,6 +28,7 @@ use crate::mesh::{Mesh, MeshConfig};
 use crate::peer::{BootId, Incarnation, PeerName};
 use crate::target::{DEFAULT_PORT, Target};
 use network::{Event, Network};
+use underlay::{Medium, Route, Underlay};
 
 /// The index of a node, in order of creation.
 pub type NodeId = usize;
@@ -70,6 +74,7 @@ struct Node {
     options: NodeOptions,
     incarnation: Incarnation,
     directory: Vec<u8>,
+    known_addresses: Vec<(PeerName, Target)>,
     cluster_entries: EntryBatch,
     membership: SavedMembership,
     mesh: Option<Mesh>,
@@ -87,6 +92,9 @@ pub struct Sim {
     distance: (Duration, f64),
     nodes: Vec<Node>,
     network: Network,
+    underlay: Option<Underlay>,
+    /// A node whose mesh is told this address for the far end of every connection, and so repeats it.
+    liar: Option<(NodeId, IpAddr)>,
     /// The event queue, ordered by time and then by insertion.
     events: BinaryHeap<Reverse<(Instant, u64, Event)>>,
     planned: u64,
@@ -107,6 +115,8 @@ impl Sim {
             distance: (Duration::ZERO, 0.0),
             nodes: Vec::new(),
             network: Network::default(),
+            underlay: None,
+            liar: None,
             events: BinaryHeap::new(),
             planned: 0,
             timers: BTreeSet::new(),
@@ -131,6 +141,7 @@ impl Sim {
         self.nodes.push(Node {
             options,
             incarnation,
+            known_addresses: Vec::new(),
             directory: Vec::new(),
             cluster_entries: EntryBatch::default(),
             membership: SavedMembership::default(),
@@ -174,7 +185,8 @@ impl Sim {
             keyring: options.keyring,
             unix_time: options.clock + (self.now - self.start),
             membership: self.nodes[node].membership.clone(),
-            addresses: vec![Self::address(node)],
+            addresses: Vec::from_iter(self.underlay.is_none().then(|| Self::address(node))),
+            known_addresses: self.nodes[node].known_addresses.clone(),
             listen_port: DEFAULT_PORT,
             discovery: options.discovery,
             targets: options.targets.iter().map(|node| Target::tcp(Self::address(*node))).collect(),
@@ -184,7 +196,37 @@ impl Sim {
         let entropy = Entropy::seeded(u64::from_le_bytes(self.entropy.bytes()));
         let mesh = Mesh::new(config, entropy, self.now);
         self.nodes[node].mesh = Some(mesh);
+        self.show_nics(node);
+    }
+
+    /// Sets the networks of the nodes. A connection stalls if its route changes.
+    pub fn set_underlay(&mut self, underlay: Underlay) {
+        self.underlay = Some(underlay);
+        for node in 0..self.nodes.len() {
+            self.show_nics(node);
+        }
+    }
+
+    fn show_nics(&mut self, node: NodeId) {
+        if let Some((underlay, mesh)) = self.underlay.as_ref().zip(self.nodes[node].mesh.as_mut()) {
+            let nic =
+                |(interface, address)| Nic { address, is_tunnel: interface == "vpn", is_trusted: false };
+            mesh.set_nics(underlay.addresses(node).into_iter().map(nic).collect(), self.now);
+        }
         self.drain(node);
+    }
+
+    fn route(&self, from: NodeId, address: SocketAddr) -> Option<Route> {
+        if let Some(underlay) = &self.underlay {
+            return underlay.route(from, address.ip()).filter(|route| route.to < self.nodes.len());
+        }
+        let local = [Self::address(from).ip(), address.ip()];
+        Some(Route {
+            to: self.at_address(address)?,
+            local,
+            remote: [local[1], local[0]],
+            medium: Medium::Lan,
+        })
     }
 
     /// The cluster of all nodes.
@@ -249,8 +291,10 @@ impl Sim {
     pub fn restart(&mut self, node: NodeId, with_memory: bool) {
         let before =
             self.nodes[node].mesh.as_ref().map(|mesh| (mesh.own_record().incarnation, mesh.directory()));
+        let known = self.nodes[node].mesh.as_ref().filter(|_| with_memory).map(Mesh::known_addresses);
         self.kill(node);
         let state = &mut self.nodes[node];
+        state.known_addresses = known.unwrap_or_default();
         let (incarnation, directory) = before.unwrap_or((state.incarnation, Vec::new()));
         state.incarnation = Incarnation(if with_memory { incarnation.0 + 1 } else { 1 });
         state.directory = if with_memory { directory } else { Vec::new() };

@@ -369,6 +369,9 @@ impl Node {
         if let Some(nic) = status.native() {
             self.peers.network.forwarding.datapaths.handle_native(nic, now);
         }
+        if let Some(underlay) = &status.underlay {
+            self.handle_underlay(underlay, now);
+        }
         self.handle_other_interfaces(&status.others);
         self.local.routes.follow_reach(&status.reach, &mut self.peers.network, now);
         self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
@@ -531,6 +534,9 @@ impl Node {
         }
         if changes.targets {
             self.local.routes.inputs_changed();
+        }
+        if changes.sessions {
+            self.save_addresses(now);
         }
         if changes.keys {
             self.local.containers.set_encrypted(!self.peers.network.mesh.psk().is_open());

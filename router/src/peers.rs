@@ -63,7 +63,7 @@ pub(crate) struct PeersConfig {
     /// How long this router may be unreachable before its peers may remove it (`--remove-after`).
     pub(crate) remove_after: Option<Duration>,
     pub(crate) link_rates: entries::LinkRates,
-    /// What the previous run knew about targets and gateways.
+    /// What the previous run knew about targets and addresses.
     pub(crate) launch: Launch,
     /// The random seed for the allocator.
     pub(crate) seed: u64,
@@ -89,6 +89,7 @@ impl Peers {
             added: config.launch.targets.iter().filter_map(|target| target.parse().ok()).collect(),
         };
         config.mesh.targets.extend(joining.added.iter().cloned());
+        config.mesh.known_addresses = config.launch.known_addresses;
         let MeshConfig { incarnation, boot, .. } = config.mesh;
         let identity = config.mesh.identity.clone();
         let mut mesh = Mesh::new(config.mesh, config.mesh_entropy, now);
@@ -96,7 +97,7 @@ impl Peers {
         let handshakes = HandshakeConfig { identity, psk: mesh.psk().clone(), incarnation, boot, suites };
         let handshakes = Handshakes::new(handshakes, config.sleeve_entropy);
         mesh.vacate_targets(config.launch.vacant_targets.iter().filter_map(|target| target.parse().ok()));
-        mesh.recall_gateways(&config.launch.gateways, now);
+        mesh.set_hints(&config.launch.hints, now);
         mesh.set(&(), config.remove_after.map(RemoveAfter).as_ref(), now);
         let has_rates = config.link_rates != entries::LinkRates::default();
         mesh.set(&(), has_rates.then_some(&config.link_rates), now);
@@ -127,7 +128,8 @@ impl Peers {
             cluster_id: self.network.mesh.cluster_id(),
             incarnation,
             targets,
-            gateways: self.network.mesh.gateway_addresses(),
+            hints: self.network.mesh.hints(),
+            known_addresses: self.network.mesh.known_addresses(),
             vacant_targets: self.network.mesh.vacant_targets().iter().map(ToString::to_string).collect(),
         }
     }

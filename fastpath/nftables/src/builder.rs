@@ -199,6 +199,13 @@ pub fn is_dnat() -> Vec<Expression> {
     dnat_bit(Expression::IsNot(vec![0; 4]))
 }
 
+/// Matches the packets of a connection whose source is translated (`ct status snat`).
+pub fn is_snat() -> Vec<Expression> {
+    const IPS_SRC_NAT: u32 = 1 << 4;
+    let bit = Expression::Masked(IPS_SRC_NAT.to_ne_bytes().into());
+    vec![Expression::Ct(CtKey::Status), bit, Expression::IsNot(vec![0; 4])]
+}
+
 /// Matches the connections that [`is_dnat`] does not.
 pub fn is_not_dnat() -> Vec<Expression> {
     dnat_bit(is(&[0; 4]))

@@ -5,6 +5,7 @@ mod affecting;
 mod inspector;
 mod neighbours;
 mod ranges;
+mod underlay;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

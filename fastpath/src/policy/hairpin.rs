@@ -4,7 +4,7 @@
 //! chain evaluate { ip saddr . ip daddr @itself-4 jump hairpin }
 //! chain hairpin {
 //!   ct status dnat return
-//!   ct direction reply return                         IPVS, which translates without setting that status
+//!   ct direction reply ct status snat return          IPVS, which translates without setting that status
 //!   counter drop
 //! }
 //! ```
@@ -13,8 +13,8 @@
 //! and crosses the bridge only if the host has translated a service's address. Any other one is crafted, and the bridge
 //! would deliver it to whichever MAC address its sender has chosen.
 
-use weft_nftables::builder::{IpVersion, is, is_dnat, rule, within};
-use weft_nftables::{CtKey, Expression, Rule, Table};
+use weft_nftables::builder::{IpVersion, is_dnat, is_reply, is_snat, rule, within};
+use weft_nftables::{Expression, Rule, Table};
 use weft_problem::DropReason;
 
 use super::add_chain;
@@ -38,7 +38,8 @@ pub(super) fn dispatch_rules() -> Vec<Rule> {
 pub(super) fn add_to(table: &mut Table) {
     let rules = vec![
         rule("through a service", [is_dnat(), vec![Expression::Return]].concat()),
-        rule("reply", vec![Expression::Ct(CtKey::Direction), is(&[1]), Expression::Return]),
+        // A crafted flow from before the first policy has a conntrack entry too, but no SNAT.
+        rule("reply", [is_reply(), is_snat(), vec![Expression::Return]].concat()),
         Blame::Source.drop(DropReason::PolicyHairpin, Vec::new()),
     ];
     add_chain(table, HAIRPIN, rules);

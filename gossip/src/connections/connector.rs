@@ -13,10 +13,11 @@ use std::time::{Duration, Instant};
 use super::accept_limiter::AcceptLimiter;
 use super::refusals::Refusals;
 use super::{Event, Reports};
+use crate::addresses::{Cost, LocalNics};
 use crate::dialer::{Dialer, Key};
 use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Output};
-use crate::hello::Introduction;
+use crate::hello::{Introduction, PathView};
 use crate::identity::{Entropy, Psk};
 use crate::peer::PeerName;
 use crate::record::Record;
@@ -40,6 +41,8 @@ struct Dial {
 pub(super) struct PendingConnection {
     pub(super) connected: Connected,
     pub(super) session: Session,
+    /// What this router has told the peer about the connection.
+    pub(super) path: PathView,
     /// The dial that opened this connection; `None` for an inbound connection.
     dial: Option<Dial>,
     since: Instant,
@@ -49,10 +52,11 @@ pub(super) struct PendingConnection {
 
 /// All dials and handshakes of a router.
 pub(crate) struct Connector {
-    config: Arc<SessionConfig>,
+    config: SessionConfig,
     pub(crate) entropy: Entropy,
     /// Whether to dial peers learned by gossip, in addition to the configured targets.
-    discovery: bool,
+    pub(crate) discovery: bool,
+    pub(crate) nics: LocalNics,
     pub(crate) dialer: Dialer,
     pub(crate) refusals: Refusals,
     limiter: AcceptLimiter,
@@ -67,9 +71,10 @@ impl Connector {
     pub(crate) fn new(config: SessionConfig, discovery: bool, entropy: Entropy) -> Self {
         Self {
             dialer: Dialer::new(config.identity.name()),
-            config: Arc::new(config),
+            config,
             entropy,
             discovery,
+            nics: LocalNics::default(),
             refusals: Refusals::default(),
             limiter: AcceptLimiter::default(),
             dials: BTreeMap::new(),
@@ -85,7 +90,7 @@ impl Connector {
     }
 
     pub(crate) fn introduction_mut(&mut self) -> &mut Introduction {
-        &mut Arc::make_mut(&mut self.config).introduction
+        &mut self.config.introduction
     }
 
     pub(super) fn set_alone(&mut self, is_alone: bool) {
@@ -100,24 +105,54 @@ impl Connector {
 
     /// Sets the pre-shared keys of new sessions.
     pub(crate) fn set_psk(&mut self, psk: Psk) {
-        Arc::make_mut(&mut self.config).psk = psk;
+        self.config.psk = psk;
     }
 
     /// Registers the addresses in a peer's record for dialling. If the peer has `restarted`, its backoff is reset.
     /// Returns false if the record has no address or discovery is off.
     pub(crate) fn discover(&mut self, record: &Record, restarted: bool, now: Instant) -> bool {
-        let dial_targets = record.dial_targets(&self.introduction().site);
-        if self.discovery {
-            self.dialer.learn(record.name, &dial_targets, restarted, &mut self.entropy, now);
+        if !self.discovery {
+            return false;
         }
-        self.discovery && !dial_targets.is_empty()
+        let mut addresses = record.mesh_addresses();
+        if !self.ranks_paths() {
+            addresses.nics.clear();
+        }
+        let site = &self.introduction().site;
+        let ranked = self.nics.rank(&addresses, record.site != *site).into_iter();
+        let targets: Vec<_> = ranked
+            .map(|(address, cost)| (Target::of_router(address, record.location(), site), cost))
+            .collect();
+        self.dialer.learn(record.name, &targets, restarted, &mut self.entropy, now);
+        !targets.is_empty()
     }
 
-    /// Registers an address at which a gateway of another site was seen.
-    pub(crate) fn recall(&mut self, gateway: PeerName, address: SocketAddr, now: Instant) {
-        if self.discovery && self.introduction().location().1.is_some() {
-            self.dialer.learn(gateway, &[Target::quic(address)], false, &mut self.entropy, now);
-        }
+    /// Without a secret, frames are unencrypted, so they must stay on the network that the operator
+    /// has chosen, which may be a VPN.
+    fn ranks_paths(&self) -> bool {
+        !self.config.psk.is_open()
+    }
+
+    /// Starts a handshake: as the initiator if there was a `dial`.
+    fn begin_handshake(
+        &mut self,
+        connected: Connected,
+        dial: Option<Dial>,
+        now: Instant,
+    ) -> PendingConnection {
+        let key = dial.as_ref().map(|dial| &dial.key);
+        let path = PathView {
+            local: connected.local.map(|local| local.ip().to_canonical()).filter(|ip| !ip.is_unspecified()),
+            observed: Some(connected.remote.ip().to_canonical()),
+            cost: if self.ranks_paths() { self.nics.cost_of(&connected) } else { Cost::UNRANKED },
+            replaces_broken: key.and_then(|key| self.dialer.session_cost(key)) == Some(Cost::BROKEN),
+        };
+        let mut config = self.config.clone();
+        config.introduction.path = path;
+        config.psk = config.psk.rotated(key.map_or(0, |key| self.dialer.secret_offset(key)));
+        let role = if dial.is_some() { Role::Initiator } else { Role::Responder };
+        let session = Session::new(role, Arc::new(config), connected.binding, self.entropy.bytes());
+        PendingConnection { connected, session, path, dial, since: now, held: None }
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = ConnectionId> {
@@ -147,15 +182,9 @@ impl Connector {
             return out.output(Output::Close { connection: id }); // The dial was cancelled.
         };
         self.dialer.answered(&dial.key, connected.remote);
-        let offset = self.dialer.secret_offset(&dial.key);
-        let mut config = Arc::clone(&self.config);
-        if offset > 0 {
-            Arc::make_mut(&mut config).psk = self.config.psk.rotated(offset);
-        }
-        let mut session = Session::new(Role::Initiator, config, connected.binding, self.entropy.bytes());
-        out.flush(id, &mut session);
-        self.handshakes
-            .insert(id, PendingConnection { connected, session, dial: Some(dial), since: now, held: None });
+        let mut pending = self.begin_handshake(connected, Some(dial), now);
+        out.flush(id, &mut pending.session);
+        self.handshakes.insert(id, pending);
         self.deadlines.set(id, Some(now + HANDSHAKE_TIMEOUT));
     }
 
@@ -171,11 +200,9 @@ impl Connector {
             out.counters.half_open_refused += 1;
             return None;
         }
-        let config = Arc::clone(&self.config);
-        let session = Session::new(Role::Responder, config, connected.binding, self.entropy.bytes());
+        let pending = self.begin_handshake(connected, None, now);
         let id = self.begin(now + HANDSHAKE_TIMEOUT);
-        self.handshakes
-            .insert(id, PendingConnection { connected, session, dial: None, since: now, held: None });
+        self.handshakes.insert(id, pending);
         if let Some(oldest) = self.limiter.enter(source, id, now) {
             out.counters.half_open_refused += 1;
             self.end(oldest, &"too many handshakes in progress".into(), out, now);
@@ -260,26 +287,17 @@ impl Connector {
         &mut self,
         id: ConnectionId,
         who: &Introduction,
-        now: Instant,
     ) -> Option<(PendingConnection, Option<Key>)> {
         let mut pending = self.handshakes.remove(&id)?;
         let (peer, ip) = (who.name(), pending.connected.remote.ip());
         let key = pending.dial.take().map(|dial| dial.key);
         self.deadlines.set(id, None);
         match &key {
-            Some(Key::Peer(wanted)) if *wanted != peer => {
-                self.dialer.address_moved(*wanted, pending.connected.remote, now)
-            }
-            Some(key) => self.dialer.succeeded(key, peer),
+            Some(key @ Key::Peer(wanted, _)) if *wanted != peer => self.dialer.address_moved(key),
+            Some(key) => self.dialer.succeeded(key, peer, pending.path.cost_with(who.path)),
             None => self.limiter.leave(ip, id, true),
         }
         self.refusals.remove(ip);
-        self.dialer.peer_connected(peer, now);
-        let address = SocketAddr::new(ip.to_canonical(), who.listen_port);
-        let dial_target = Target::of_router(address, who.location(), &self.introduction().site);
-        if self.discovery && dial_target.port() != 0 {
-            self.dialer.learn(peer, &[dial_target], false, &mut self.entropy, now);
-        }
         Some((pending, key))
     }
 

@@ -52,21 +52,30 @@ pub struct ConnectionView {
     pub session: Option<u64>,
     /// The protocol version that the session uses.
     pub version: Option<u16>,
-    /// Whether this is a configured target, rather than a discovered peer.
+    /// Whether this is a configured target or a hint, rather than a discovered peer.
     pub target: bool,
 }
 
-/// All dials in progress or scheduled, except those to vacant targets.
+/// The dials in progress or scheduled: one for each target that is not vacant, and one for each peer
+/// without a session.
 pub(super) fn of_candidates(dialer: &Dialer) -> impl Iterator<Item = ConnectionView> {
-    let vacant = dialer.vacant_targets();
-    let mut targets = dialer.targets();
-    targets.retain(|target| !vacant.contains(target));
-    let candidates = dialer.candidates().filter(move |(key, candidate)| {
-        // A discovered peer whose address is also a configured target is listed only once, as the target.
-        let doubled = candidate.dial_target().is_some_and(|dial_target| targets.contains(dial_target));
-        !candidate.is_vacant && (matches!(key, Key::Target(_)) || !doubled)
-    });
-    candidates.filter_map(|(key, candidate)| of_candidate(dialer, key, candidate))
+    let targets = dialer.targets_where(|candidate| !candidate.is_vacant);
+    let is_listed = |(key, candidate): &(&Key, &Candidate)| {
+        let is_pending = candidate.attempt.is_some() || dialer.due_of(key).is_some();
+        is_pending && !candidate.is_vacant && dialer.session_cost(key).is_none()
+    };
+    let listed: Vec<_> = dialer.candidates().filter(is_listed).collect();
+    let mut views = Vec::new();
+    for group in listed.chunk_by(|(key, one), (_, two)| matches!(key, Key::Peer(..)) && one.peer == two.peer)
+    {
+        // A refusal says more than silence, and so does an address that has worked.
+        let telling = group.iter().max_by_key(|(key, one)| (one.is_refused(), dialer.is_last_used(key)));
+        // A discovered peer whose address is also a target is listed only once, as the target.
+        let telling =
+            telling.filter(|(key, _)| matches!(key, Key::Target(_)) || !targets.contains(key.target()));
+        views.extend(telling.map(|(key, candidate)| of_candidate(dialer, key, candidate)));
+    }
+    views.into_iter()
 }
 
 pub(super) fn of_session(link: &Link) -> ConnectionView {
@@ -89,22 +98,19 @@ pub(super) fn of_session(link: &Link) -> ConnectionView {
     }
 }
 
-fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> Option<ConnectionView> {
+fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> ConnectionView {
     let (attempt, due) = (candidate.attempt, dialer.due_of(key));
-    if attempt.is_none() && due.is_none() {
-        return None; // The peer's session is listed instead.
-    }
     let state = match attempt {
         Some(_) => ConnectionState::Connecting,
         None if candidate.ourselves => ConnectionState::Failed,
         None => ConnectionState::Retrying,
     };
-    Some(ConnectionView {
+    ConnectionView {
         connection: attempt,
         target: matches!(key, Key::Target(_)),
-        address: candidate.dial_target()?.to_string(),
+        address: key.target().to_string(),
         remote: None,
-        transport: candidate.dial_target()?.transport(),
+        transport: key.target().transport(),
         outbound: true,
         state,
         peer: candidate.peer,
@@ -114,5 +120,5 @@ fn of_candidate(dialer: &Dialer, key: &Key, candidate: &Candidate) -> Option<Con
         retry_at: due,
         session: None,
         version: None,
-    })
+    }
 }

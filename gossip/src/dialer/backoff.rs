@@ -19,7 +19,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub(super) enum Priority {
     Urgent,
     Normal,
-    /// The dial is for a gateway that was only discovered. Most spokes of a hub can never reach each other, and each
+    /// The dial is for a better path, or for a gateway that was only discovered.
+    /// Most spokes of a hub can never reach each other, and each
     /// attempt sends some 20 kB over a link that may be metered.
     Speculative,
 }

@@ -1,5 +1,6 @@
 //! Tests of dial scheduling, in virtual time.
 
+use super::peers::{HIGHER_NAME_DELAY, SPREAD};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,6 +32,10 @@ fn address(host: u8) -> SocketAddr {
 
 fn dial_target(host: u8) -> Target {
     Target::tcp(address(host))
+}
+
+fn listed(host: u8) -> (Target, Cost) {
+    (dial_target(host), Cost::NAT)
 }
 
 /// Starts the next dial, which must be due.
@@ -87,16 +92,17 @@ fn a_target_that_was_connected_today_is_dialled_every_second_and_a_discovered_pe
     let mut dialer = Dialer::new(lower());
     dialer.add_target(target(), start);
     let (key, _) = dial(&mut dialer, start);
-    dialer.succeeded(&key, higher());
-    dialer.peer_connected(higher(), start);
+    dialer.succeeded(&key, higher(), Cost::NAT);
+    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
     assert_eq!(dialer.due(), None, "no dial while there is a session");
-    dialer.peer_lost(higher(), &mut entropy(), start + SECOND);
+    dialer.peer_lost(higher(), false, &mut entropy(), start + SECOND);
     assert!(waits(&mut dialer, 16, start + SECOND).iter().all(|wait| *wait <= SECOND));
 
     dialer.drop_target(&target());
-    dialer.learn(higher(), &[dial_target(2)], false, &mut entropy(), start);
-    dialer.peer_connected(higher(), start);
-    dialer.peer_lost(higher(), &mut entropy(), start + SECOND);
+    dialer.set_last_used(higher(), dial_target(2));
+    dialer.learn(higher(), &[listed(2)], false, &mut entropy(), start);
+    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
+    dialer.peer_lost(higher(), false, &mut entropy(), start + SECOND);
     let waits = waits(&mut dialer, 16, start + SECOND);
     assert!(waits.iter().all(|wait| *wait <= 5 * SECOND) && waits[15] > 3 * SECOND);
 }
@@ -116,7 +122,7 @@ fn a_target_that_cannot_be_reached_is_reported_once_until_the_reason_changes() {
     assert!(fail(&mut dialer, "refused") && !fail(&mut dialer, "refused"));
     assert!(fail(&mut dialer, "no answer") && !fail(&mut dialer, "no answer"));
     let mut dialer = Dialer::new(lower());
-    dialer.learn(higher(), &[dial_target(9)], false, &mut entropy(), start);
+    dialer.learn(higher(), &[listed(9)], false, &mut entropy(), start);
     assert!((0..5).all(|_| !fail(&mut dialer, "refused")), "only configured targets are reported");
 }
 
@@ -138,13 +144,13 @@ fn no_target_of_a_connected_peer_is_dialled() {
     for target in [target(), "10.0.0.2".parse().unwrap()] {
         dialer.add_target(target, start);
         let (key, _) = dial(&mut dialer, start);
-        dialer.succeeded(&key, higher());
-        dialer.peer_connected(higher(), start);
+        dialer.succeeded(&key, higher(), Cost::NAT);
+        dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
     }
     assert_eq!(dialer.due(), None);
-    dialer.peer_lost(higher(), &mut entropy(), start);
+    dialer.peer_lost(higher(), false, &mut entropy(), start);
     assert!(dialer.due().is_some());
-    dialer.peer_connected(higher(), start);
+    dialer.peer_connected(higher(), Cost::NAT, &mut entropy(), start);
     assert_eq!(dialer.due(), None, "the peer has dialled us");
 }
 
@@ -152,38 +158,33 @@ fn no_target_of_a_connected_peer_is_dialled() {
 fn when_two_learn_of_each_other_the_lower_name_dials_first() {
     let start = origin();
     let (mut first, mut second) = (Dialer::new(lower()), Dialer::new(higher()));
-    first.learn(higher(), &[dial_target(9)], false, &mut entropy(), start);
-    second.learn(lower(), &[dial_target(9)], false, &mut entropy(), start);
+    first.learn(higher(), &[listed(9)], false, &mut entropy(), start);
+    second.learn(lower(), &[listed(9)], false, &mut entropy(), start);
     assert!(first.due().unwrap() <= start + SPREAD);
     assert!(second.due().unwrap() >= start + HIGHER_NAME_DELAY);
 }
 
 #[test]
-fn the_addresses_of_a_peer_are_tried_round_robin() {
+fn the_last_used_address_goes_first_and_a_silent_one_holds_up_no_other() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
-    dialer.learn(higher(), &[dial_target(8), dial_target(9)], false, &mut entropy(), start);
-    let mut tried = Vec::new();
-    for _ in 0..3 {
-        let now = dialer.due().unwrap();
-        let (key, dial_target) = dial(&mut dialer, now);
-        tried.push(dial_target.to_string());
-        assert_eq!(dialer.start_next(ConnectionId(1), now), None, "one attempt at a time");
-        dialer.failed(&key, "refused".into(), &mut entropy(), now);
+    dialer.set_last_used(higher(), dial_target(7));
+    dialer.learn(higher(), &[listed(8), (dial_target(9), Cost(1))], false, &mut entropy(), start);
+    for host in [7, 9, 8] {
+        assert_eq!(dial(&mut dialer, start + SECOND).1, dial_target(host));
     }
-    assert_eq!(tried, ["10.0.0.8:6783", "10.0.0.9:6783", "10.0.0.8:6783"]);
 }
 
 #[test]
 fn a_restarted_peer_is_dialled_soon_whatever_the_wait_was() {
     let start = origin();
     let mut dialer = Dialer::new(lower());
-    dialer.learn(higher(), &[dial_target(9)], false, &mut entropy(), start);
+    dialer.learn(higher(), &[listed(9)], false, &mut entropy(), start);
     waits(&mut dialer, 12, start);
     let now = start + 100 * SECOND;
-    dialer.learn(higher(), &[dial_target(9)], false, &mut entropy(), now);
+    dialer.learn(higher(), &[listed(9)], false, &mut entropy(), now);
     assert!(dialer.due().unwrap() > now + SECOND, "nothing changed");
-    dialer.learn(higher(), &[dial_target(9)], true, &mut entropy(), now);
+    dialer.learn(higher(), &[listed(9)], true, &mut entropy(), now);
     assert!(dialer.due().unwrap() <= now + SPREAD);
 }
 
@@ -214,14 +215,14 @@ fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
     dialer.answered(&key, address(2));
     dialer.failed(&key, "closed".into(), &mut entropy(), start);
     dialer.add_target(dial_target(2), start);
-    dialer.learn(higher(), &[dial_target(2)], false, &mut entropy(), start);
+    dialer.learn(higher(), &[listed(2)], false, &mut entropy(), start);
     dialer.add_target(dial_target(3), start);
     dialer.forget_peer(higher(), &[dial_target(2)], start);
     assert_eq!(dialer.candidates().count(), 3, "only the candidate from its record is dropped");
     assert_eq!(dialer.vacant_targets().len(), 2);
     assert!(dialer.due_of(&key).is_some());
 
-    dialer.succeeded(&Key::Target(dial_target(2)), PeerName::from_u64(77));
+    dialer.succeeded(&Key::Target(dial_target(2)), PeerName::from_u64(77), Cost::NAT);
     assert_eq!(dialer.vacant_targets(), [target()]);
     dialer.forget_peer(higher(), &[dial_target(2)], start);
     assert_eq!(dialer.vacant_targets(), [target()], "the address belongs to the successor");
@@ -230,11 +231,11 @@ fn the_targets_of_a_departed_peer_are_vacant_until_a_successor_answers() {
 #[test]
 fn an_address_that_has_moved_to_another_router_is_dropped_and_the_next_is_tried() {
     let (mut dialer, mut now) = (Dialer::new(lower()), origin());
-    dialer.learn(higher(), &[dial_target(2), dial_target(3)], false, &mut entropy(), now);
+    dialer.learn(higher(), &[listed(2), listed(3)], false, &mut entropy(), now);
     for host in [2, 3] {
         now += SECOND;
         assert_eq!(dial(&mut dialer, now).1, dial_target(host));
-        dialer.address_moved(higher(), address(host), now);
+        dialer.address_moved(&Key::Peer(higher(), dial_target(host)));
     }
     assert_eq!(dialer.due(), None);
 }
@@ -244,7 +245,7 @@ fn a_gateway_that_never_answers_is_dialled_hourly_unless_it_is_a_target() {
     let start = origin();
     let gateway: Target = "quic://192.0.2.1".parse().unwrap();
     let mut dialer = Dialer::new(lower());
-    dialer.learn(higher(), std::slice::from_ref(&gateway), false, &mut entropy(), start);
+    dialer.learn(higher(), &[(gateway.clone(), Cost::NAT)], false, &mut entropy(), start);
     assert!((2700..=3600).contains(&waits(&mut dialer, 30, start)[29].as_secs()));
     let mut dialer = Dialer::new(lower());
     dialer.add_target(gateway, start);

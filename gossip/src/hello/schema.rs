@@ -1,6 +1,7 @@
 //! Converts the introduction and the refusal to and from their messages.
 
-use super::Introduction;
+use super::{Introduction, PathView};
+use crate::addresses::Cost;
 use crate::error::{Party, Refusal};
 use crate::membership::TokenRefusal;
 use crate::peer::BootId;
@@ -22,6 +23,10 @@ impl Schema for Introduction {
             cluster_id: self.cluster_id.to_wire(),
             nickname: self.nickname.clone(),
             is_alone: self.is_alone,
+            local: self.path.local.to_wire(),
+            observed: self.path.observed.to_wire(),
+            cost: self.path.cost.0,
+            replaces_broken: self.path.replaces_broken,
         }
     }
 
@@ -38,6 +43,12 @@ impl Schema for Introduction {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             nickname: wire.nickname,
             is_alone: wire.is_alone,
+            path: PathView {
+                local: Schema::from_wire(wire.local)?,
+                observed: Schema::from_wire(wire.observed)?,
+                cost: Cost(wire.cost),
+                replaces_broken: wire.replaces_broken,
+            },
         })
     }
 }

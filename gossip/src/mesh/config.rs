@@ -8,7 +8,7 @@ use crate::cluster_id::ClusterId;
 use crate::identity::Identity;
 use crate::keyring::Keyring;
 use crate::membership::SavedMembership;
-use crate::peer::{BootId, Incarnation};
+use crate::peer::{BootId, Incarnation, PeerName};
 use crate::target::Target;
 
 /// The startup configuration of a mesh.
@@ -40,6 +40,8 @@ pub struct MeshConfig {
     pub discovery: bool,
     /// The targets to dial at startup.
     pub targets: Vec<Target>,
+    /// The output of [`Mesh::known_addresses`](crate::Mesh::known_addresses) from the previous run.
+    pub known_addresses: Vec<(PeerName, Target)>,
     /// The cluster entries saved by the previous run.
     pub cluster_entries: EntryBatch,
     /// The decisions and tickets saved by the previous run.

@@ -1,9 +1,10 @@
 //! Reads an entry of any of the kinds that the mesh itself defines.
 
 use super::former::Recovering;
+use crate::addresses::MeshAddresses;
 use crate::cluster_id::ClusterId;
 use crate::membership::Credentials;
-use crate::record::{MeshAddresses, NoSession};
+use crate::record::NoSession;
 use crate::record_entries::{RawEntry, RecordEntry};
 use crate::schema::Unreadable;
 use crate::startup::Stage;

@@ -29,6 +29,14 @@ pub struct Introduction {
     pub is_alone: bool,
     #[prost(message, optional, tag = "11")]
     pub credentials: Option<Credentials>,
+    #[prost(bytes, optional, tag = "12")]
+    pub observed: Option<Vec<u8>>,
+    #[prost(uint32, tag = "13")]
+    pub cost: u32,
+    #[prost(bool, tag = "14")]
+    pub replaces_broken: bool,
+    #[prost(bytes, optional, tag = "15")]
+    pub local: Option<Vec<u8>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -94,6 +102,22 @@ pub struct Party {
 pub struct MeshAddresses {
     #[prost(bytes, repeated, tag = "1")]
     pub addresses: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "2")]
+    pub nics: Vec<Nic>,
+    #[prost(bytes, repeated, tag = "3")]
+    pub observed: Vec<Vec<u8>>,
+    #[prost(uint32, tag = "4")]
+    pub port: u32,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Nic {
+    #[prost(bytes, tag = "1")]
+    pub address: Vec<u8>,
+    #[prost(bool, tag = "2")]
+    pub is_tunnel: bool,
+    #[prost(bool, tag = "3")]
+    pub is_trusted: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

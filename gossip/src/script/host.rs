@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::addresses::MeshAddresses;
 use crate::cluster_id::ClusterId;
 use crate::codec::Blob;
 use crate::directory::{Entry, Signed};
@@ -12,7 +13,7 @@ use crate::hello::{Hello, Introduction};
 use crate::identity::{Entropy, Identity};
 use crate::keyring::Keyring;
 use crate::peer::PeerName;
-use crate::record::{MeshAddresses, Record};
+use crate::record::Record;
 use crate::record_entries::{Changes, EntryKey, RawEntry};
 use crate::session::{Received, Role, Session, SessionConfig};
 use crate::wire::{Gossip, Message, Update};
@@ -32,7 +33,7 @@ impl ScriptedHost {
     pub fn new(number: u64, address: SocketAddr, cluster: ClusterId, keyring: Keyring) -> Self {
         let identity = Identity::from_secret(Entropy::seeded(number).bytes());
         let mut record = Record { nickname: format!("scripted{number}"), ..super::record(&identity) };
-        record.entries.set(&(), Some(&MeshAddresses(vec![address])));
+        record.entries.set(&(), Some(&MeshAddresses::of(vec![address])));
         record.entries.set(&(), Some(&cluster));
         let psk = super::make_admin(&mut record, &identity, keyring);
         let mut introduction = Introduction::new(&identity, &record, address.port());

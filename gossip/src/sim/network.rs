@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use super::underlay::Route;
 use super::{NodeId, Sim};
 use crate::event::{Connected, ConnectionId, Input, WRITE_REPORT_BYTES};
+use crate::target::DEFAULT_PORT;
 use crate::target::Target;
 
 /// The intervals between SYN retransmissions, and the final wait before the dial times out.
@@ -53,6 +55,7 @@ struct Wire([End; 2]);
 #[derive(Debug, Default)]
 pub(super) struct Network {
     wires: BTreeMap<u64, Wire>,
+    routes: BTreeMap<u64, Route>,
     by_connection: BTreeMap<(NodeId, ConnectionId), (u64, usize)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     last: u64,
@@ -92,6 +95,7 @@ impl Network {
         }
         if ends.iter().all(|end| end.connection.is_none()) {
             self.wires.remove(&id);
+            self.routes.remove(&id);
         }
     }
 }
@@ -118,7 +122,8 @@ impl Sim {
     }
 
     pub(super) fn dial(&mut self, node: NodeId, connection: ConnectionId, target: &Target) {
-        let to = target.address().and_then(|address| self.at_address(address));
+        let route = target.address().and_then(|address| self.route(node, address));
+        let to = route.map(|route| route.to);
         let end = |node, connection| End { node, connection, inbound: VecDeque::new(), unreported: 0 };
         self.network.last += 1;
         let wire = self.network.last;
@@ -126,10 +131,19 @@ impl Sim {
         self.network.wires.insert(wire, Wire(ends));
         self.network.by_connection.insert((node, connection), (wire, 0));
         let latency = self.one_way(node, to.unwrap_or(node));
-        self.plan(
-            latency,
-            if to.is_some() { Event::Arrive { wire, resent: 0 } } else { Event::Unanswered { wire } },
-        );
+        self.network.routes.extend(route.map(|route| (wire, route)));
+        self.plan(latency, Event::Arrive { wire, resent: 0 });
+    }
+
+    /// Returns what one end of a wire sees of it; `None` if the underlay has no such route any more.
+    fn connected(&self, wire: u64, end: usize) -> Option<Connected> {
+        const PORTS: [u16; 2] = [40_000, DEFAULT_PORT];
+        let (Wire(ends), route) = self.network.wires.get(&wire).zip(self.network.routes.get(&wire))?;
+        self.route(ends[0].node, (route.remote[0], DEFAULT_PORT).into())
+            .filter(|current| current == route)?;
+        let lie = self.liar.filter(|(liar, _)| *liar == ends[end].node).map(|(_, address)| address);
+        let remote = SocketAddr::new(lie.unwrap_or(route.remote[end]), PORTS[1 - end]);
+        Some(Connected::tcp(remote, Some((route.local[end], PORTS[end]).into())))
     }
 
     fn fail(&mut self, wire: u64, error: &str) {
@@ -146,14 +160,13 @@ impl Sim {
     fn arrive(&mut self, id: u64, resent: usize) {
         let Some(Wire([from, to])) = self.network.wires.get(&id) else { return };
         let (from, to, now) = (from.node, to.node, self.now);
-        if self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from)) {
+        let is_cut = self.network.cut.contains(&(from, to)) || self.network.cut.contains(&(to, from));
+        let Some(connected) = self.connected(id, 1).filter(|_| !is_cut) else {
             return match RESEND.get(resent) {
                 Some(wait) => self.plan(*wait, Event::Arrive { wire: id, resent: resent + 1 }),
                 None => self.plan(LAST_WAIT, Event::Unanswered { wire: id }),
             };
-        }
-        let remote = SocketAddr::new(Self::address(from).ip(), 40_000);
-        let connected = Connected::tcp(remote, Some(Self::address(to)));
+        };
         let Some(mesh) = &mut self.nodes[to].mesh else { return self.fail(id, "connection refused") };
         let accepted = mesh.accept(connected, now);
         if let Some(connection) = accepted {
@@ -200,6 +213,7 @@ impl Sim {
 
     /// Delivers the items that have arrived at one end, unless the path to it is cut.
     fn deliver(&mut self, id: u64, end: usize) {
+        let Some(connected) = self.connected(id, end) else { return };
         while let Some(Wire(ends)) = self.network.wires.get_mut(&id) {
             let (from, node) = (ends[1 - end].node, ends[end].node);
             let arrived = ends[end].inbound.front().is_some_and(|(at, _)| *at <= self.now);
@@ -209,10 +223,7 @@ impl Sim {
             let Some(connection) = ends[end].connection else { return };
             let Some((_, segment)) = ends[end].inbound.pop_front() else { return };
             let input = match segment {
-                Segment::Connected => {
-                    let local = Some(SocketAddr::new(Self::address(node).ip(), 40_000));
-                    Input::Dialed { connection, connected: Connected::tcp(Self::address(from), local) }
-                }
+                Segment::Connected => Input::Dialed { connection, connected },
                 Segment::Bytes(bytes) => {
                     self.delivered_bytes += bytes.len() as u64;
                     Input::Received { connection, bytes }

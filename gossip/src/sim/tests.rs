@@ -5,6 +5,7 @@ mod former;
 mod measurements;
 mod membership;
 mod sites;
+mod underlays;
 
 use super::*;
 use crate::connections::ConnectionState;

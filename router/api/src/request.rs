@@ -86,6 +86,9 @@ pub enum Request {
     Join {
         /// As in [`IssuedToken::keys`](crate::IssuedToken::keys).
         keys: Vec<Sensitive>,
+        /// Addresses to dial in order until a peer answers, in the form of `PeerAdd`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        hints: Vec<String>,
     },
     /// Execute a request as an admin. The router forgets the secret afterwards.
     WithSecret {

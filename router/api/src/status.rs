@@ -270,6 +270,12 @@ pub struct Peer {
     /// Milliseconds since the last contact; `None` if there has been none since this router started.
     #[serde(default)]
     pub last_contact_ms: Option<u64>,
+    /// The underlay address that frames are sent to; `None` unless the path is direct.
+    #[serde(default)]
+    pub address: Option<IpAddr>,
+    /// Why frames are relayed, if the two routers should have a direct path.
+    #[serde(default)]
+    pub relay_reason: Option<String>,
     /// The host's addresses on its bridge.
     #[serde(default)]
     pub bridge_addresses: Vec<IpAddr>,

@@ -155,7 +155,7 @@ pub(super) enum Command {
     Attach(Attach),
     /// Detach a container from the overlay
     Detach(Detach),
-    /// Open this host to the overlay, and give containers external access
+    /// Open this host to containers, and be their gateway
     Expose {
         /// Address and prefix length [default: allocated by IPAM]
         #[arg(value_name = "CIDR")]

@@ -247,7 +247,7 @@ pub(super) fn run(
         host = running;
     }
     let history = history(context, &host, &router.state_dir)?;
-    let mut plan = Plan::new(&host, &history, token.as_ref(), Settings::given(arguments)?)?;
+    let plan = Plan::new(&host, &history, token.as_ref(), Settings::given(arguments)?)?;
     host.save_flags(&mut installed)?;
     let host = &host;
     let has_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
@@ -291,9 +291,6 @@ pub(super) fn run(
     let mut lines = Vec::new();
     let pending = match answer {
         Answer::Member(said) => {
-            if token.is_some() && plan.is_first && plan.has_guessed_peers {
-                plan.keep_peers(host, peer::status(context)?.targets)?;
-            }
             lines.extend(said);
             None
         }

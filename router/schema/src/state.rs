@@ -70,6 +70,20 @@ pub struct Launch {
     pub vacant_targets: Vec<String>,
     #[prost(message, repeated, tag = "30")]
     pub gateways: Vec<GatewayAddress>,
+    #[prost(string, repeated, tag = "31")]
+    pub hints: Vec<String>,
+    /// All that `gateways` cannot express.
+    #[prost(message, repeated, tag = "32")]
+    pub known_addresses: Vec<KnownAddress>,
+}
+
+/// A target at which a peer has answered.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct KnownAddress {
+    #[prost(fixed64, tag = "1")]
+    pub peer: u64,
+    #[prost(string, tag = "2")]
+    pub target: String,
 }
 
 /// An address at which a gateway of another site was seen.

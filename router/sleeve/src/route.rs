@@ -42,6 +42,8 @@ pub struct PeerAddresses {
     configured: BTreeMap<PeerName, SocketAddr>,
     /// The address in use for each peer: the configured address, unless the peer has since roamed to another one.
     current: BTreeMap<PeerName, SocketAddr>,
+    /// The address from which the control plane has last moved each peer.
+    abandoned: BTreeMap<PeerName, IpAddr>,
     sources: BTreeMap<PeerName, Source>,
     /// `sources` by the configured and the current address of each peer.
     sources_by_address: BTreeMap<SocketAddr, Source>,
@@ -71,8 +73,8 @@ impl Route {
 impl PeerAddresses {
     /// Creates an empty table for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        let (configured, current, sources, sources_by_address) = Default::default();
-        Self { me, configured, current, sources, sources_by_address }
+        let (configured, current, abandoned, sources, sources_by_address) = Default::default();
+        Self { me, configured, current, abandoned, sources, sources_by_address }
     }
 
     /// Sets or removes a peer's configured address. Returns whether it changed.
@@ -87,6 +89,9 @@ impl PeerAddresses {
         if before == address {
             return false;
         }
+        let moved = before.zip(address).filter(|(old, new)| old.ip() != new.ip());
+        self.abandoned.remove(&peer);
+        self.abandoned.extend(moved.map(|(old, _)| (peer, old.ip())));
         self.current.remove(&peer);
         self.current.extend(address.map(|address| (peer, address)));
         self.index_sources();
@@ -100,6 +105,10 @@ impl PeerAddresses {
 
     /// Records that a peer has roamed: its newest authenticated datagram came from `from`.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
+        // Two routers never switch paths at the same instant. Each would follow the other back.
+        if self.abandoned.get(&peer) == Some(&from.ip()) {
+            return;
+        }
         self.current.insert(peer, from);
         self.index_sources();
     }

@@ -51,6 +51,7 @@ pub(super) async fn restore(
     node.set_clock(clock::unix_time(), clock::now());
     node.restore_pods(&store.pods());
     node.adopt_kernel(&found, clock::now());
+    node.handle_underlay(&resources.fastpath.inspector().underlay().await?, clock::now());
     node.find_own_addresses(|peer| host::address_towards(peer, resources.listen.ip()), clock::now());
     if !is_saved {
         node.handle_unsaved_start();

@@ -165,6 +165,7 @@ pub(super) fn node_config(
         discovery: config.discovery,
         targets: config.peers.clone(),
         cluster_entries: weft_gossip::EntryBatch::default(),
+        known_addresses: Vec::new(),
         directory: Vec::new(),
     };
     let ipam = config

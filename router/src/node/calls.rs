@@ -95,7 +95,7 @@ impl Calls<'_> {
             Request::TokenIssue { ttl_ms, reusable, admin } => self.issue_token(*ttl_ms, *reusable, *admin),
             Request::TokenList => Ok(Now(self.peers.list_tokens())),
             Request::TokenRevoke { id } => self.decide(|peers, now| peers.revoke_token(id, now)),
-            Request::Join { keys } => self.decide(|peers, now| peers.join(keys, now)),
+            Request::Join { keys, hints } => self.join(keys, hints),
             Request::WithSecret { secret, request } => self.execute_with(&secret.0, request),
             Request::SetClusterEntries { entries } => self.set_cluster_entries(entries),
             Request::VerifyClusterEntries { entries } => self.verify_cluster_entries(entries),
@@ -271,6 +271,13 @@ impl Calls<'_> {
         let pods = pods.iter().map(|key| format!("removed {} of {}", key.ifname, key.id));
         let leases = leases.iter().map(|id| format!("released the addresses of {id}"));
         Success::Saved(Response::Done(pods.chain(leases).collect()))
+    }
+
+    fn join(&mut self, keys: &[weft_api::Sensitive], hints: &[String]) -> Attempt {
+        if !hints.is_empty() {
+            self.durability.change();
+        }
+        self.decide(|peers, now| peers.join(keys, hints, now))
     }
 
     fn check_takes_pods(&self, with_addresses: bool) -> Attempt {

@@ -16,7 +16,16 @@ impl Node {
         let mesh = &mut self.peers.network.mesh;
         let Some(change) = mesh.take_member_change() else { return };
         self.durability.include_directory();
-        if change == MemberChange::Address && mesh.records().nth(FEW_PEERS).is_some() {
+        if change == MemberChange::Address {
+            self.save_addresses(now);
+        } else {
+            self.durability.change();
+        }
+    }
+
+    /// Schedules a write because the address of a peer may have changed.
+    pub(super) fn save_addresses(&mut self, now: Instant) {
+        if self.peers.network.mesh.records().nth(FEW_PEERS).is_some() {
             self.durability.note(now);
         } else {
             self.durability.change();

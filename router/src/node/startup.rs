@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weft_fastpath::UnderlayAddress;
 use weft_fastpath::vip::Nics;
 
 use super::Node;
@@ -15,6 +16,18 @@ impl Node {
     /// while the router restarts, so the source address is needed right away.
     pub fn find_own_addresses(&mut self, towards: impl Fn(IpAddr) -> Option<IpAddr>, now: Instant) {
         self.peers.network.find_own_addresses(towards, now);
+    }
+
+    /// Sets the host's addresses. The first handshakes need them to rank their paths.
+    pub(crate) fn handle_underlay(&mut self, addresses: &[UnderlayAddress], now: Instant) {
+        let network = &mut self.peers.network;
+        let plaintext = &network.forwarding.datapaths.config().plaintext;
+        let nic = |&UnderlayAddress { address, is_tunnel }| weft_gossip::Nic {
+            address,
+            is_tunnel,
+            is_trusted: plaintext.allows(Some(address.addr())),
+        };
+        network.mesh.set_nics(addresses.iter().map(nic).collect(), now);
     }
 
     /// Returns the current metrics, without asking the data plane for fresh counters.

@@ -105,6 +105,7 @@ impl Bench {
             discovery: true,
             targets: Vec::new(),
             cluster_entries: weft_gossip::EntryBatch::default(),
+            known_addresses: Vec::new(),
             directory: Vec::new(),
         };
         let range = "10.32.0.0/24".parse().unwrap();

@@ -1,8 +1,6 @@
 //! The cluster ID, the incarnation and the dial targets, which a router keeps across restarts.
 
-use std::net::SocketAddr;
-
-use weft_gossip::{ClusterId, PeerName};
+use weft_gossip::{ClusterId, PeerName, Target};
 
 /// The launch parameters that a router saves across restarts.
 #[derive(Clone, Debug, Default)]
@@ -15,6 +13,8 @@ pub struct Launch {
     pub targets: Vec<String>,
     /// The targets whose peer has left the cluster. They are dialled, but their silence is no problem.
     pub vacant_targets: Vec<String>,
-    /// The addresses at which the gateways of other sites were seen.
-    pub gateways: Vec<(PeerName, SocketAddr)>,
+    /// The addresses of a token, until a peer has answered.
+    pub hints: Vec<Target>,
+    /// The addresses at which peers have answered.
+    pub known_addresses: Vec<(PeerName, Target)>,
 }

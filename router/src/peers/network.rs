@@ -21,15 +21,14 @@ pub(crate) mod status;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::Host;
 use weft_fastpath::{MacAddr, Remote, Uplink};
 use weft_gossip::{
-    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record,
-    RecordEntries, TransportKind,
+    CatchUp, ClusterId, Connected, ConnectionError, EntryChange, Input, Mesh, PeerName, Record, RecordEntries,
 };
 use weft_ipam::arbiter::{Arbiter, Lease, LeaseList, Lessee};
 use weft_ipam::published::AllocatorSummary;
@@ -54,8 +53,8 @@ pub(crate) struct ClusterChanges {
     pub(crate) targets: bool,
     /// Whether this router has founded or joined a cluster.
     pub(crate) joined: bool,
-    /// Whether a gateway of another site has been seen at a new address.
-    pub(crate) gateways: bool,
+    /// Whether a session has begun or moved. Its address is saved with the state.
+    pub(crate) sessions: bool,
     /// Whether the cluster entries have changed.
     pub(crate) cluster_entries: bool,
     /// Whether the decisions about tokens and hosts have changed, or this router's ticket.
@@ -75,7 +74,7 @@ pub(crate) struct ClusterChanges {
 impl ClusterChanges {
     /// Whether the state file must be written.
     pub(crate) fn must_be_saved(&self) -> bool {
-        self.cluster_entries || self.joined || self.gateways || self.membership || self.keys
+        self.cluster_entries || self.joined || self.membership || self.keys
     }
 }
 
@@ -87,8 +86,6 @@ pub(crate) struct Network {
     pub(crate) forwarding: Forwarding,
     /// The kinds with unreadable entries in the record of each peer. They are looked for when problems are listed.
     pub(crate) unreadable_kinds: BTreeMap<PeerName, OnceCell<BTreeSet<u16>>>,
-    /// The addresses of other sites' gateways when the latest session with one began.
-    gateways: Vec<(PeerName, SocketAddr)>,
     locator: Locator,
     cluster_changes: ClusterChanges,
     /// The peers that may have changed since [`Network::distribute`] was last called.
@@ -107,7 +104,6 @@ impl Network {
     ) -> Self {
         let mut network = Self {
             joining,
-            gateways: Vec::new(),
             locator: Locator::new(&mesh),
             settings,
             mesh,
@@ -236,18 +232,11 @@ impl Network {
     /// Handles a new session.
     fn established(&mut self, peer: PeerName, connected: Connected, outbound: bool, now: Instant) {
         tracing::info!(%peer, nickname = self.nickname(peer), remote = %connected.remote, "session established");
-        if connected.transport() == TransportKind::Quic {
-            // A QUIC session may have migrated to this address.
-            let port = self.mesh.record(peer).and_then(|record| record.gateway);
-            let seen = port.map(|port| (peer, SocketAddr::new(connected.remote.ip().to_canonical(), port)));
-            self.mesh.recall_gateways(seen.as_slice(), now);
-            let gateways = self.mesh.gateway_addresses();
-            self.cluster_changes.gateways |= gateways != self.gateways;
-            self.gateways = gateways;
-        }
+        self.cluster_changes.sessions = true;
         self.forwarding.note_session(peer, connected, outbound);
         self.record_changed(peer, now);
         self.forwarding.find_route(peer, &self.mesh);
+        self.forwarding.report_frames(peer, &mut self.mesh, now);
     }
 
     /// Handles a new record of a peer, or a new session with it.

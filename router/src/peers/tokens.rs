@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use weft_api::{ApiError, IssuedToken, JoinedHost, ListedToken, Response, Role, Sensitive, TokenState};
 use weft_gossip::schema::Schema as _;
-use weft_gossip::{Admission, ClusterKey, ConnectionError, TokenId, TokenKey, TokenOptions, TokenView};
+use weft_gossip::{
+    Admission, ClusterKey, ConnectionError, Record, TokenId, TokenKey, TokenOptions, TokenView, is_private,
+};
 
 use super::Peers;
 use crate::api::Failure;
@@ -15,6 +17,18 @@ use crate::config::format_keys;
 /// The most addresses of other sites in a token, in all and of one site. A terminal takes lines of 4,096 bytes.
 const ADDRESS_LIMIT: usize = 40;
 const ADDRESSES_PER_SITE: usize = 3;
+
+/// The most other hosts of this site, and addresses of this one, in a token. More make it hard to copy.
+const OTHER_HOSTS: usize = 3;
+const OWN_ADDRESSES: usize = 4;
+
+/// Returns the first addresses of a router, and in any case its public IPv4 address.
+fn contacts(record: &Record, count: usize) -> Vec<(SocketAddr, bool)> {
+    let all = record.contacts();
+    let public = all.iter().position(|address| address.is_ipv4() && !is_private(address.ip()));
+    let chosen = all.iter().enumerate().filter(|(at, _)| *at < count || Some(*at) == public);
+    chosen.map(|(_, address)| (*address, record.gateway.is_some())).collect()
+}
 
 impl Peers {
     pub(crate) fn issue_token(&mut self, options: TokenOptions, now: Instant) -> Result<Response, Failure> {
@@ -26,7 +40,18 @@ impl Peers {
             keyring: Sensitive(format_keys(network.mesh.trusted_keys().into_iter().map(ClusterKey::Public))),
             keys: keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect(),
             other_sites: self.addresses_in_other_sites(),
+            this_site: self.addresses_in_this_site(),
         }))
+    }
+
+    /// Returns addresses of this router, and of a few others, so that the token outlives its issuer.
+    fn addresses_in_this_site(&self) -> Vec<(SocketAddr, bool)> {
+        let mesh = &self.network.mesh;
+        let is_near = |record: &&Record| record.site == self.settings.site && mesh.has_session(record.name);
+        let mut others: Vec<_> = mesh.records().filter(is_near).collect();
+        others.sort_by_key(|record| record.gateway.is_none());
+        let others = others.into_iter().take(OTHER_HOSTS).flat_map(|record| contacts(record, 1));
+        contacts(mesh.own_record(), OWN_ADDRESSES).into_iter().chain(others).collect()
     }
 
     /// Returns the addresses at which a new host of another site finds a router there, the first of each site first.
@@ -36,7 +61,10 @@ impl Peers {
         routers.sort_by_key(|record| !mesh.reaches(record.name));
         let mut sites: BTreeMap<&String, Vec<SocketAddr>> = BTreeMap::new();
         for record in routers {
-            sites.entry(&record.site).or_default().extend(record.addresses());
+            sites
+                .entry(&record.site)
+                .or_default()
+                .extend(record.contacts().into_iter().take(ADDRESSES_PER_SITE));
         }
         let nth = |index: usize| {
             sites.iter().filter_map(move |(site, all)| Some(((*site).clone(), *all.get(index)?)))
@@ -71,7 +99,22 @@ impl Peers {
     }
 
     /// Gives the mesh the keys of a token. The first decides; a second is for peers that lack the new secret.
-    pub(crate) fn join(&mut self, keys: &[Sensitive], now: Instant) -> Result<Response, Failure> {
+    /// An admin that has the secret already passes none.
+    pub(crate) fn join(
+        &mut self,
+        keys: &[Sensitive],
+        hints: &[String],
+        now: Instant,
+    ) -> Result<Response, Failure> {
+        let hints = super::targets(hints)?;
+        let authorized =
+            if keys.is_empty() { self.network.mesh.can_sign() } else { self.present(keys, now)? };
+        self.network.mesh.set_hints(&hints, now);
+        Ok(Response::Joined { authorized })
+    }
+
+    /// Returns whether the router is authorized.
+    fn present(&mut self, keys: &[Sensitive], now: Instant) -> Result<bool, Failure> {
         let decode = |key: &Sensitive| TokenKey::from_wire(hex::decode(&key.0).ok()?).ok();
         let keys: Vec<TokenKey> = keys.iter().map_while(decode).collect();
         let (first, others) =
@@ -86,7 +129,7 @@ impl Peers {
         for key in others {
             let _ = network.mesh.join(key, now); // The previous secret may be retired by now.
         }
-        Ok(Response::Joined { authorized: !matches!(admission, Admission::Pending(_)) })
+        Ok(!matches!(admission, Admission::Pending(_)))
     }
 }
 

@@ -57,6 +57,8 @@ pub struct KernelStatus {
     pub others: SecondaryInterfaces,
     /// The host's NICs; `None` unless VIPs need them.
     pub nics: Option<Nics>,
+    /// The host's addresses in the underlay; `None` until they have been read.
+    pub underlay: Option<Vec<weft_fastpath::UnderlayAddress>>,
     /// How the host reaches each subnet that it announces.
     pub reach: BTreeMap<ipnet::IpNet, weft_fastpath::Reach>,
     /// All container links in the kernel; `None` if the reconciler did not list them for this status.

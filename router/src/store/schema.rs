@@ -7,6 +7,7 @@ use weft_api::{PodEgress, ServiceAddress, StoppedContainer, Vips};
 use weft_fastpath::MacAddr;
 use weft_gossip::schema::{Schema, Unreadable, required};
 use weft_gossip::{PeerName, codec};
+use weft_gossip::{Target, TransportKind};
 use weft_ipam::arbiter::Timestamp;
 use weft_policy::Node;
 use weft_schema::{record, state as wire};
@@ -79,30 +80,41 @@ impl Schema for Launch {
     type Wire = wire::Launch;
 
     fn to_wire(&self) -> Self::Wire {
-        let gateway = |(peer, address): &(PeerName, SocketAddr)| wire::GatewayAddress {
-            peer: peer.as_u64(),
-            address: address.to_wire(),
-        };
+        let mut gateways = Vec::new();
+        let mut known_addresses = Vec::new();
+        for (peer, target) in &self.known_addresses {
+            let peer = peer.as_u64();
+            // After a rollback, the earlier version needs the gateways in its own field.
+            match target.address().filter(|_| target.transport() == TransportKind::Quic) {
+                Some(address) => gateways.push(wire::GatewayAddress { peer, address: address.to_wire() }),
+                None => known_addresses.push(wire::KnownAddress { peer, target: target.to_string() }),
+            }
+        }
         Self::Wire {
             cluster_id: self.cluster_id.to_wire(),
             incarnation: self.incarnation,
             targets: self.targets.clone(),
             vacant_targets: self.vacant_targets.clone(),
-            gateways: self.gateways.iter().map(gateway).collect(),
+            gateways,
+            known_addresses,
+            hints: self.hints.iter().map(ToString::to_string).collect(),
         }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
         // An unreadable address is only one less to try.
         let gateway = |one: wire::GatewayAddress| {
-            Some((PeerName::from_u64(one.peer), SocketAddr::from_wire(one.address).ok()?))
+            Some((PeerName::from_u64(one.peer), Target::quic(SocketAddr::from_wire(one.address).ok()?)))
         };
+        let other = |one: wire::KnownAddress| Some((PeerName::from_u64(one.peer), one.target.parse().ok()?));
+        let others = wire.known_addresses.into_iter().filter_map(other);
         Ok(Self {
             cluster_id: Schema::from_wire(wire.cluster_id)?,
             incarnation: wire.incarnation,
             targets: wire.targets,
             vacant_targets: wire.vacant_targets,
-            gateways: wire.gateways.into_iter().filter_map(gateway).collect(),
+            hints: wire.hints.iter().filter_map(|hint| hint.parse().ok()).collect(),
+            known_addresses: others.chain(wire.gateways.into_iter().filter_map(gateway)).collect(),
         })
     }
 }

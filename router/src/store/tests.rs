@@ -49,7 +49,8 @@ fn filled() -> State {
         ..HostState::default()
     };
     let launch = Launch {
-        gateways: Vec::new(),
+        hints: Vec::new(),
+        known_addresses: Vec::new(),
         cluster_id: Some(ClusterId::from_bytes(CLUSTER)),
         incarnation: 7,
         targets: vec!["host2".into(), "host3".into()],

@@ -202,7 +202,7 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::CniGc { network: "weft".into(), valid: Vec::new() },
         Request::TokenIssue { ttl_ms: 1_000, reusable: true, admin: false },
         Request::TokenRevoke { id: "5f1c09a2b7e4-3".into() },
-        Request::Join { keys: vec![Sensitive("00".into())] },
+        Request::Join { hints: Vec::new(), keys: vec![Sensitive("00".into())] },
         Request::WithSecret { secret: Sensitive("none".into()), request: Box::new(Request::PeerAuthorize) },
         Request::CniInstalled,
         Request::CniStatus { addresses: true },

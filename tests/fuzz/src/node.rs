@@ -58,6 +58,7 @@ fn mesh_config(number: u8, targets: Vec<Target>) -> MeshConfig {
         discovery: true,
         targets,
         cluster_entries: weft_gossip::EntryBatch::default(),
+        known_addresses: Vec::new(),
         directory: Vec::new(),
     }
 }

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weft_tests::cni::{Attachment, Conflist, runtime};
+use weft_tests::host::leases;
 use weft_tests::{Host, scenario};
 
 #[test]
@@ -15,9 +16,9 @@ fn a_reboot_frees_the_addresses_that_other_plugins_took_and_a_restart_does_not()
         let used_after_start = |host: &mut Host, boot: &str| -> Result<_> {
             std::fs::write(&file, boot)?;
             host.launch(&[])?;
-            Ok(host.wait_ready()?["ipam"]["used"].clone())
+            Ok(leases(&host.wait_ready()?))
         };
-        ensure!(used_after_start(&mut host, "first")? == 0);
+        ensure!(used_after_start(&mut host, "first")? == Some(0));
         let by_hand = host.allocated("printer")?;
         let containers = [fabric.container("bridge")?, fabric.container("macvlan")?];
         for container in &containers {
@@ -27,7 +28,7 @@ fn a_reboot_frees_the_addresses_that_other_plugins_took_and_a_restart_does_not()
         }
         for (boot, used) in [("first", 3), ("second", 1)] {
             host.kill()?;
-            ensure!(used_after_start(&mut host, boot)? == used, "in the {boot} boot");
+            ensure!(used_after_start(&mut host, boot)? == Some(used), "in the {boot} boot");
         }
         ensure!(host.lookup("printer")? == Some(by_hand));
         Ok(())

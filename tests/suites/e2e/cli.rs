@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::host::leases;
 use weft_tests::{Fabric, Host, Outcome, deadline, ensure_in_time, scenario};
 
 /// A host with a router that is ready.
@@ -225,6 +226,9 @@ fn attach_and_detach_are_idempotent_and_leave_the_namespace_as_it_was() -> Resul
     scenario(|fabric| {
         let host = ready(fabric)?;
         let mut container = fabric.container("c1")?;
+        // The first allocation creates the ring, and the bridge then gets its address.
+        host.attach(&mut container)?;
+        host.expect(&["detach", container.netns().name()])?;
         let before = (host.netns().snapshot()?, container.netns().snapshot()?);
         let address = host.attach(&mut container)?;
         ensure!(host.attach(&mut container)? == address);
@@ -242,7 +246,7 @@ fn attach_and_detach_are_idempotent_and_leave_the_namespace_as_it_was() -> Resul
         let as_before = || Ok(host.netns().snapshot()? == before.0);
         deadline::until_true("the host is as it was", Duration::from_secs(2), as_before)?;
         let status = host.status()?;
-        ensure!(status["ipam"]["used"] == 0 && status["attachments"].as_array().is_some_and(Vec::is_empty));
+        ensure!(leases(&status) == Some(0) && status["attachments"].as_array().is_some_and(Vec::is_empty));
         Ok(())
     })
 }
@@ -276,10 +280,7 @@ fn a_detach_during_an_attach_leaves_the_container_attached_or_not_and_nothing_in
                 let status = host.status()?;
                 let known = status["attachments"].as_array().is_some_and(|all| !all.is_empty());
                 let wired = !container.addresses_in_kernel().unwrap_or_default().is_empty();
-                ensure!(
-                    status["ipam"]["used"] == u64::from(known) && wired == known,
-                    "{status:#}, eth0: {wired}"
-                );
+                ensure!(leases(&status) == Some(known.into()) && wired == known, "{status:#}, eth0: {wired}");
                 Ok(Some(known))
             });
             let (known, _) = known.with_context(what)?;

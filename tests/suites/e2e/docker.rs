@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::docker::IMAGE;
+use weft_tests::host::leases;
 use weft_tests::host::mesh;
 use weft_tests::problems::{Code, find, wait_ended, wait_problem};
 use weft_tests::{Docker, Host, Netns, deadline, scenario};
@@ -151,7 +152,7 @@ fn containers_of_two_dockers_share_a_network_and_find_each_other_by_name() -> Re
         }
         for host in &hosts {
             let status = host.status()?;
-            let used = status["ipam"]["used"].as_u64().context("no figure")?;
+            let used = leases(&status).context("no figure")?;
             ensure!(used == 0 && status["attachments"] == serde_json::json!([]), "left over: {status:#}");
             let links = host.netns().ip("-o link")?;
             ensure!(!links.contains(" wd") && !links.contains(" wv"), "left over: {links}");

@@ -11,12 +11,12 @@ use weft_tests::{deadline, host, scenario};
 use crate::interference::shell;
 
 #[test]
-fn a_host_reaches_containers_once_it_is_exposed_and_no_longer_when_hidden() -> Result<()> {
+fn a_host_always_reaches_containers_and_accepts_them_only_while_exposed() -> Result<()> {
     exposed_and_hidden(&["--no-fastpath"], "sleeve")
 }
 
 #[test]
-fn a_host_on_fastpath_reaches_containers_once_it_is_exposed_and_no_longer_when_hidden() -> Result<()> {
+fn a_host_on_fastpath_always_reaches_containers_and_accepts_them_only_while_exposed() -> Result<()> {
     exposed_and_hidden(&[], "fastpath")
 }
 
@@ -30,10 +30,7 @@ fn exposed_and_hidden(arguments: &[&str], datapath: &str) -> Result<()> {
         hosts[0].attach(&mut near)?;
         hosts[1].attach(&mut far)?;
         wait_reaches(near.netns(), far.address(), Duration::from_secs(5))?;
-        ensure!(
-            !reaches(hosts[0].netns(), near.address())?,
-            "a host that is not exposed reaches a container"
-        );
+        wait_reaches(hosts[0].netns(), far.address(), Duration::from_secs(5))?;
 
         let printed = hosts[0].expect(&["expose"])?;
         let address = host::first_address(&printed)?;
@@ -54,9 +51,8 @@ fn exposed_and_hidden(arguments: &[&str], datapath: &str) -> Result<()> {
 
         hosts[0].expect(&["hide"])?;
         hosts[0].expect(&["hide"])?;
-        ensure!(!hosts[0].netns().ip("-o addr show dev weft")?.contains(&format!("{address}/12")));
-        ensure!(!reaches(hosts[0].netns(), near.address())?, "a hidden host reaches a container");
-        Ok(())
+        ensure!(!reaches(near.netns(), address)? && !reaches(far.netns(), address)?, "a hidden host answers");
+        wait_reaches(hosts[0].netns(), near.address(), Duration::from_secs(5)).map(drop)
     })
 }
 
@@ -108,7 +104,7 @@ fn old_and_new_containers_reach_external_hosts_and_a_hidden_gateway_is_not_reall
         wait_reaches(early.netns(), outside.address(), Duration::from_secs(5))?;
         ensure!(!routeless.netns().ip("route show")?.contains("default"));
 
-        ensure!(host.expect(&["hide"])?.contains("stays reserved"));
+        ensure!(host.expect(&["hide"])?.contains("no external access"));
         host.kill()?;
         host.launch(&[])?;
         host.wait_ready()?;

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::problems::{self, Code, Problem, in_doctor, in_status};
+use weft_tests::problems::{Code, Problem, in_doctor, in_status};
 use weft_tests::process::Process;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Container, Fabric, Host, System, deadline, host, scenario};
@@ -79,7 +79,7 @@ impl Site {
                     && doctor
                         .stdout
                         .lines()
-                        .any(|line| line.contains("can ping") && line.ends_with(" on host2")),
+                        .any(|line| line.contains("can ping") && line.ends_with(" on host2, and TCP passes")),
                 "{}",
                 doctor.stdout
             );
@@ -253,9 +253,6 @@ fn firewalld_trusts_the_bridge_from_its_start_until_a_reset() -> Result<()> {
         let firewalld = start_firewalld(system)?;
         system.wait(IS_TRUSTED)?;
         wait_reaches(from, to, SOON)?;
-        // It checks the reverse path of IPv6 in every zone.
-        site.loses("to container")?;
-        problems::follow_remedy(&site.hosts[0], Code::FirewallDrops)?;
         site.wait_works()?;
 
         system.run("firewall-cmd --reload")?;

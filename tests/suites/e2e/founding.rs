@@ -86,7 +86,8 @@ fn after_every_host_has_lost_its_state_one_command_founds_the_cluster_around_the
         }
 
         hosts[0].expect(&["found"])?;
-        for number in 0..12 {
+        // Two containers and two bridges have the others.
+        for number in 0..10 {
             let address = hosts[0].allocated(&format!("new{number}"))?;
             ensure!(in_use.insert(address), "{address} twice");
         }

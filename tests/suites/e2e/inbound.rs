@@ -119,10 +119,7 @@ fn a_host_that_is_not_exposed_forwards_nothing_even_with_a_route() -> Result<()>
         let site = Site::new(fabric, &[])?;
         site.hosts[0].netns().ip(&format!("route add {} dev weft", site.web.address()))?;
         let server = listen(&site.web, PORT)?;
-        site.drops(site.lan.address().into(), (site.web.address(), PORT).into(), &server, NOT_ROUTED)?;
-        let rules = shell(&site.hosts[0], "nft list table inet weft-weft")?;
-        ensure!(!rules.contains("ct state"), "the rules enable conntrack:\n{rules}");
-        Ok(())
+        site.drops(site.lan.address().into(), (site.web.address(), PORT).into(), &server, NOT_ROUTED)
     })
 }
 

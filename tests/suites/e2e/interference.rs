@@ -124,13 +124,10 @@ fn routes_and_addresses_of_the_bridge_are_restored() -> Result<()> {
         site.repairs("ip address add fe80::7/64 dev weft", "! ip address show weft | grep fe80::7/")?;
         site.repairs("ip route replace 10.32.0.0/12 dev vpn0", routed)?;
         site.run("ip route show dev vpn0 | grep 10.32.0.0/12").context("the route of the VPN was removed")?;
+        site.hosts[0].expect(&["expose", "172.30.0.1/24"])?;
         site.hosts[0].expect(&["hide"])?;
-        // The route for the replies of the DNS server stays.
-        let left = site.run("ip route show dev weft | sed /169.254.32.53/d; ip -6 route show dev weft")?;
-        ensure!(
-            !left.contains("10.32") && !left.contains("fd00"),
-            "routes have outlived their addresses: {left}"
-        );
+        let left = site.run("ip route show dev weft")?;
+        ensure!(!left.contains("172.30"), "routes have outlived their addresses: {left}");
         Ok(())
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use weft_tests::host::leases;
 use weft_tests::traffic::wait_reaches;
 use weft_tests::{Host, deadline, ensure_in_time, host, scenario};
 
@@ -36,7 +37,8 @@ fn the_lowest_free_address_is_given_and_never_the_network_or_the_broadcast() -> 
         host.launch(&["--range", "10.32.5.0/29"])?;
         host.wait_ready()?;
         let last = |n: u8| Ipv4Addr::new(10, 32, 5, n);
-        for number in 1..=6 {
+        // The bridge has the first.
+        for number in 2..=6 {
             ensure!(host.allocated(&format!("id{number}"))? == last(number));
         }
         ensure!(host.allocated("id3")? == last(3), "the same id, another address");
@@ -184,7 +186,7 @@ fn a_container_that_vanished_while_the_router_was_down_gives_its_address_back() 
         drop(goes);
         host.launch(&["--range", "10.32.0.0/24"])?;
         host.wait_status("one address is used", Duration::from_secs(10), |status| {
-            status["ready"] == true && status["ipam"]["used"] == 1
+            status["ready"] == true && leases(status) == Some(1)
         })?;
         ensure!(host.attach(&mut stays)? == stays.address());
         Ok(())

@@ -70,8 +70,6 @@ fn both_addresses(arguments: &[&str], datapath: &str) -> Result<()> {
         check_traffic(&containers[1], &containers[0], 1450)?;
 
         let host = hosts[0].netns();
-        let addresses = || host.ip("-6 -o addr show dev weft");
-        ensure!(addresses()?.is_empty(), "IPv6 on a bridge that needs none: {}", addresses()?);
         let printed = hosts[0].expect(&["expose"])?;
         let address = six(weft_tests::host::first_address(&printed)?);
         ensure!(printed.lines().nth(1) == Some(format!("{address}/108").as_str()), "{printed}");
@@ -80,8 +78,7 @@ fn both_addresses(arguments: &[&str], datapath: &str) -> Result<()> {
             wait_reaches(container.netns(), address, SOON)?;
         }
         hosts[0].expect(&["hide"])?;
-        deadline::until_true("the bridge has no IPv6 again", SOON, || Ok(addresses()?.is_empty()))?;
-        ensure!(!reaches(host, six(containers[0].address()))?, "a hidden host reaches a container");
+        ensure!(!reaches(containers[0].netns(), address)?, "a hidden host answers");
         Ok(())
     })
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::host::leases;
 use weft_tests::host::settle;
 use weft_tests::traffic::{Echo, Flow, wait_reaches};
 use weft_tests::{Fabric, deadline, host, scenario};
@@ -32,7 +33,7 @@ fn join(fabric: &Fabric, order: [usize; 3], first_in_use: bool) -> Result<()> {
         let status = host.wait_status("ready and not split", Duration::from_secs(5), |status| {
             status["ready"] == true && status["ipam"]["state"] == "ready"
         })?;
-        ensure!(status["ipam"]["used"] == 1, "{}: {:#}", host.name(), status["ipam"]);
+        ensure!(leases(&status) == Some(1), "{}: {:#}", host.name(), status["ipam"]);
     }
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         let (from, to) = (&containers[from], &containers[to]);

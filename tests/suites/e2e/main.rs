@@ -80,3 +80,4 @@ mod split;
 mod status;
 mod taken_ports;
 mod terminal;
+mod underlays;

@@ -43,6 +43,7 @@ fn write_policy(host: &Host, spec: &Value) -> Result<()> {
         discovery: false,
         targets: Vec::new(),
         cluster_entries: state.cluster_entries,
+        known_addresses: Vec::new(),
         directory: Vec::new(),
     };
     let mut mesh = Mesh::new(config, Entropy::seeded(1), deadline::now());

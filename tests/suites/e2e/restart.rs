@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::host::leases;
 use weft_tests::traffic::{Echo, Flow, Pinger, wait_reaches};
 use weft_tests::{deadline, ensure_in_time, host, kernel, scenario};
 
@@ -82,7 +83,7 @@ fn every_container_keeps_its_address_and_no_other_gets_it() -> Result<()> {
         host.launch(&[])?;
         host.wait_ready()?;
         let status = host.status()?;
-        ensure!(status["ipam"]["used"] == given.len(), "{:#}", status["ipam"]);
+        ensure!(leases(&status) == Some(given.len()), "{:#}", status["ipam"]);
         ensure!(host.lookup("without-wiring")? == given.last().copied(), "an allocation was lost");
         let mut late = fabric.container("late")?;
         let fresh = host.attach(&mut late)?;

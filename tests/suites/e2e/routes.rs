@@ -102,7 +102,7 @@ fn a_machine_reaches_every_host_s_containers_with_its_own_address_through_a_stat
         fabric.set_port(&hosts[unplugged], 1, "up")?;
         wait_ended(&hosts[2], Code::RouteRefused)?;
 
-        ensure!(hosts[2].expect(&["hide"])?.contains("keeps a bridge address"));
+        ensure!(hosts[2].expect(&["hide"])?.contains("accepts no new connections"));
         wait_reaches(containers[2].netns(), machine.address(), SOON)?;
 
         let policy = fabric.home().join("policy.yaml");

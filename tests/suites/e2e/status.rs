@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use weft_tests::host::leases;
 use weft_tests::{Host, host, scenario};
 
 const SECRET: &str = "do-not-print-this-secret-8841";
@@ -153,7 +154,7 @@ fn status_has_every_field_of_the_contract() -> Result<()> {
                 ("owners", Kind::List),
             ],
         )?;
-        ensure!(ipam["range"] == "10.32.0.0/12" && ipam["used"] == 1, "{ipam:#}");
+        ensure!(ipam["range"] == "10.32.0.0/12" && leases(&status) == Some(1), "{ipam:#}");
         let owner = first(ipam, "owners")?;
         check(
             owner,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use weft_tests::attack::Noise;
-use weft_tests::host::{mesh, wait_all_on};
+use weft_tests::host::{leases, mesh, wait_all_on};
 use weft_tests::kernel::{forwarding, links};
 use weft_tests::{Container, Host, deadline, scenario};
 
@@ -147,7 +147,7 @@ fn account(host: &Host, guests: &mut [Guest], bare: &Bare) -> Result<()> {
         }
     }
     ensure!(known.len() == addresses.len(), "orphaned attachments: {known:#?}");
-    ensure!(status["ipam"]["used"] == addresses.len(), "{} stand, {:#}", addresses.len(), status["ipam"]);
+    ensure!(leases(&status) == Some(addresses.len()), "{} stand, {:#}", addresses.len(), status["ipam"]);
     unexplained(host, bare, addresses.len())
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use weft_tests::disk::Disk;
-use weft_tests::host::{mesh, wait_all_on};
+use weft_tests::host::{leases, mesh, wait_all_on};
 use weft_tests::traffic::{Pinger, wait_reaches};
 use weft_tests::{Container, Fabric, Host, deadline, scenario};
 
@@ -74,7 +74,7 @@ fn broken(fabric: &Fabric, arguments: &[&str], datapath: &str) -> Result<()> {
     hosts[0].kill()?;
     hosts[0].launch(&[arguments, &[&peer]].concat())?;
     hosts[0].wait_ready()?;
-    ensure!(hosts[0].status()?["ipam"]["used"] == attached.len(), "{:#}", hosts[0].status()?["ipam"]);
+    ensure!(leases(&hosts[0].status()?) == Some(attached.len()), "{:#}", hosts[0].status()?["ipam"]);
     for (container, address) in [0, 2, 3].into_iter().zip(attached) {
         ensure!(hosts[0].attach(&mut containers[container])? == address, "{address} was forgotten");
     }
@@ -152,7 +152,7 @@ fn b9_a_broken_state_of_any_kind_costs_no_running_container_its_address() -> Res
             host.expect(&["detach", fresh.netns().name()])?;
         }
         let status = host.status()?;
-        ensure!(status["ipam"]["used"] == running.len(), "{:#}", status["ipam"]);
+        ensure!(leases(&status) == Some(running.len()), "{:#}", status["ipam"]);
         Ok(())
     })
 }

@@ -174,7 +174,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Removes all containers, bridge addresses, policies and the VIP.
+    /// Removes all containers, policies and the VIP, and hides the hosts.
     ///
     /// # Errors
     /// When a router refuses.
@@ -374,8 +374,10 @@ impl Cluster<'_> {
         } else {
             gone.clear();
         }
+        let bridges = Vec::from_iter(self.holders().iter().map(|holder| holder.address));
+        gone.extend(range().hosts().filter(|address| !bridges.contains(address)));
         let is_left = |word: &str| {
-            let is_gone = |address| gone.contains(&address) || range().hosts().any(|host| host == address);
+            let is_gone = |address| gone.contains(&address);
             (word.starts_with("wv") && !word.ends_with('*'))
                 || ["0a:58:0a:20", POLICY_MARK].iter().any(|start| word.starts_with(start))
                 || word.parse().is_ok_and(is_gone)

@@ -63,8 +63,6 @@ pub(super) struct Tenants {
     pub(super) containers: Vec<Tenant>,
     /// The lease of the bridge's address, while that is known.
     pub(super) bridge: Option<usize>,
-    /// When the bridge was last known to have no address. A pod gives it one too, as its gateway.
-    hidden: Duration,
 }
 
 fn draw_name(rng: &mut StdRng) -> String {
@@ -327,29 +325,25 @@ impl Cluster<'_> {
         }
         // Any other change of the address leaves the old lease open, which the check `Alive` reports.
         if tenants.bridge.is_none() {
-            tenants.bridge = Some(ledger.begin(address, machine.number, tenants.hidden));
+            tenants.bridge = Some(ledger.begin(address, machine.number, Duration::ZERO));
         }
         Ok(())
     }
 
     /// Records an address that a bridge has without a client's knowledge, because it may have won a duplicate.
     pub(super) fn find_bridge(&self, machine: &Machine) -> Result<()> {
-        let exposed = Vec::from_iter(machine.status()?.exposed.iter().map(ToString::to_string));
+        let found = machine.status()?.peer.bridge_addresses.first().copied();
         let mut tenants = machine.tenants();
-        if let (None, Ok(address)) = (tenants.bridge, first_address(&exposed.join("\n"))) {
-            tenants.bridge = Some(self.ledger().begin(address, machine.number, tenants.hidden));
+        if let (None, Some(IpAddr::V4(address))) = (tenants.bridge, found) {
+            tenants.bridge = Some(self.ledger().begin(address, machine.number, Duration::ZERO));
         }
         Ok(())
     }
 
     pub(super) fn hide(&self, machine: &Machine) -> Result<()> {
-        // A restored backup would bring back the address, at a time that no client knows.
-        *machine.backup() = None;
-        let (lease, asked) = (machine.tenants().bridge.take(), self.ledger().now());
-        lease.into_iter().for_each(|lease| self.ledger().end(lease));
         let answer = machine.call(&Request::Hide);
         self.note(machine, "hides", &answer);
-        answer.map(|_| machine.tenants().hidden = asked)
+        answer.map(drop)
     }
 
     pub(super) fn note(&self, machine: &Machine, what: &str, answer: &Result<impl std::fmt::Debug>) {

@@ -173,6 +173,7 @@ fn node_config(
     let ports = Ports::default();
     let mtu = u16::try_from(launch.mtu() - launch.features.unlike.mtu_deficit).unwrap_or(u16::MAX);
     let mesh = MeshConfig {
+        known_addresses: Vec::new(),
         identity: identity.clone(),
         cluster_id: state.launch.cluster_id,
         incarnation: Incarnation(state.launch.incarnation),

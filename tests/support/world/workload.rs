@@ -125,7 +125,7 @@ impl World {
         let request = match &operation {
             Operation::Found(_) => Request::Found { force: true },
             Operation::IssueToken { host, .. } => self.token_request(*host),
-            Operation::Join { keys, .. } => Request::Join { keys: keys.clone() },
+            Operation::Join { keys, .. } => Request::Join { hints: Vec::new(), keys: keys.clone() },
             Operation::Attach(container) => Request::Attach(Attach {
                 id: Some(id(*container)),
                 addresses: Vec::new(),

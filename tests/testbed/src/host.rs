@@ -5,7 +5,7 @@ mod datapath;
 mod mesh;
 mod setup;
 
-pub use answer::{address_in, connection, first_address, peer, reachable};
+pub use answer::{address_in, connection, first_address, leases, peer, reachable};
 pub use datapath::{DATAPATH_LIMIT, wait_all_on};
 pub use mesh::{attach_each, mesh, relays, settle, wait_ring};
 pub use setup::cluster;

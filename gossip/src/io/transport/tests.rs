@@ -70,6 +70,7 @@ impl Router {
             discovery: true,
             targets,
             cluster_entries: crate::EntryBatch::default(),
+            known_addresses: Vec::new(),
             directory: Vec::new(),
         };
         let mesh = Mesh::new(config, Entropy::seeded(who.into()), now());

@@ -91,7 +91,7 @@ fn cluster_entries() -> EntryBatch {
 fn the_entries_of_version_0_1_keep_their_meaning() {
     let mut golden = Golden::parse(include_str!("../../../../tests/golden/0.1/entries/mesh.txt"));
     let addresses = vec!["192.0.2.1:6783".parse().unwrap(), "[2001:db8::1]:6783".parse().unwrap()];
-    golden.entry("mesh-addresses", &(), &MeshAddresses(addresses));
+    golden.entry("mesh-addresses", &(), &MeshAddresses::of(addresses));
     golden.entry("no-session", &PEER, &NoSession);
     golden.entry("credentials", &(), &credentials());
     golden.entry("stage-new", &(), &Stage::New);

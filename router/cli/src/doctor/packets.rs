@@ -32,6 +32,8 @@ const NAMES: &str = "names";
 const PEER_LIMIT: usize = 8;
 const ADDRESS_LIMIT: usize = 4;
 
+const OFFLOAD_ADVICE: &str = "unless a firewall drops it, a NIC's checksum offload spoils VXLAN: on both hosts, run \
+    `ethtool -K NIC tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx off`, or set `no-fastpath`";
 const FIREWALL_ADVICE: &str =
     "fix the problems above first, then look for a rule that drops the packets in `nft list ruleset`";
 const NOT_EXPOSED: &str = "this host has no address on the bridge; run `weft expose` to add one";
@@ -198,7 +200,7 @@ impl Checks<'_> {
             return Ok(Finding::skipped(PEERS, format!("a network policy denies pings to {peer}")));
         }
         Ok(match Pinger::new()?.first_to_reply(&allowed)? {
-            Some(address) => Finding::passed(PEERS, format!("a container can ping {address} on {peer}")),
+            Some(address) => self.peer_by_tcp(peer, address, &allowed),
             // Report a warning, not an error: a policy known only to the remote host may have dropped the pings.
             None => Finding::warning(
                 Code::NoPingReply,
@@ -207,6 +209,24 @@ impl Checks<'_> {
                 "run `weft doctor` on that host; this is expected if a network policy there denies pings",
             ),
         })
+    }
+
+    /// Tries TCP where a ping has passed. A NIC with a faulty offload spoils only TCP and UDP inside VXLAN.
+    fn peer_by_tcp(&self, peer: &str, pinged: Ipv4Addr, all: &[Ipv4Addr]) -> Finding {
+        let ping = format!("a container can ping {pinged} on {peer}");
+        if self.is_denied(self.name, pinged.into(), &probe::PORT.to_string()) {
+            return Finding::passed(PEERS, ping);
+        }
+        // One container may have a firewall of its own.
+        let second = all.iter().copied().find(|other| *other != pinged);
+        if [pinged].into_iter().chain(second).any(|address| probe::answers_tcp(address.into())) {
+            return Finding::passed(PEERS, format!("{ping}, and TCP passes"));
+        }
+        let mut datapaths =
+            self.status.peers.iter().filter(|one| one.nickname == peer).filter_map(|one| one.datapath);
+        let advice =
+            if datapaths.any(weft_api::Datapath::is_kernel) { OFFLOAD_ADVICE } else { FIREWALL_ADVICE };
+        Finding::error(Code::TestPacketsLost, peer, format!("{ping}, but TCP gets no answer"), advice)
     }
 
     fn outside(&self, target: Option<Ipv4Addr>, mut of_host: Pinger) -> io::Result<Finding> {

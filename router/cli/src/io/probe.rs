@@ -20,6 +20,8 @@ pub(crate) const PORT: u16 = 49_152;
 /// container until they have learned of it.
 pub(super) const ATTEMPTS: u32 = 10;
 pub(super) const INTERVAL: Duration = Duration::from_millis(200);
+/// Long enough for the kernel to send a SYN three times.
+const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Opens the TCP listener for the [`connect`] probe. The kernel completes the handshake, so no `accept` is needed.
 ///
@@ -35,6 +37,14 @@ pub(crate) fn listen(address: IpAddr) -> io::Result<TcpListener> {
 /// Returns the error of the last attempt.
 pub(crate) fn connect(address: IpAddr) -> io::Result<()> {
     repeat(|| TcpStream::connect_timeout(&(address, PORT).into(), INTERVAL).map(drop))
+}
+
+/// Whether a SYN gets any answer. A reset shows just as well that TCP passes in both directions.
+pub(crate) fn answers_tcp(address: IpAddr) -> bool {
+    match TcpStream::connect_timeout(&(address, PORT).into(), TCP_TIMEOUT) {
+        Ok(_) => true,
+        Err(error) => error.kind() != io::ErrorKind::TimedOut,
+    }
 }
 
 /// Queries a DNS server for a container's name until the answer contains one of the expected addresses.

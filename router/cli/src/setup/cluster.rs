@@ -3,21 +3,18 @@
 use std::time::Duration;
 
 use weft_api::{
-    ApiError, Code, ConnectionState, DialError, ErrorCode, Request, Response, Role, Severity, Status,
+    ApiError, Code, Connection, ConnectionState, DialError, Request, Response, Role, Severity, Status,
 };
-use weft_gossip::Target;
 use weft_router::io::clock;
 
 use super::plan::{Plan, STALE_TOKEN};
 use super::secrets::Offer;
 use super::token::JoinToken;
-use crate::peer::{self, status};
+use crate::peer::status;
 use crate::{Context, error::CliError};
 
 /// How long `weft join` waits for a peer to answer. It covers several dials.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the other addresses of a token may take once one has answered.
-const GRACE: Duration = Duration::from_secs(2);
 /// How long a member may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long `weft init` waits for a majority of its peers. After that, the host that completes it founds the cluster.
@@ -118,9 +115,8 @@ pub(super) fn is_connected(status: &Status) -> bool {
 /// Waits until an admin has authorized the router, unless none is reachable. Fails if it has decided otherwise.
 fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError> {
     let deadline = clock::now() + ANSWER_TIMEOUT;
-    while context.call(&token.request())? == (Response::Joined { authorized: false })
-        && clock::now() < deadline
-    {
+    let request = Request::Join { keys: token.keys(), hints: Vec::new() };
+    while context.call(&request)? == (Response::Joined { authorized: false }) && clock::now() < deadline {
         let status = status(context)?;
         let has_no_admin = status.problems.iter().any(|problem| problem.code == Code::NoAdmin)
             || status.ready
@@ -134,63 +130,43 @@ fn await_admin(context: &Context<'_>, token: &JoinToken) -> Result<(), CliError>
     Ok(())
 }
 
-/// Waits for a peer to answer. If the plan's peers are guessed, the router forgets those that stay silent: a token lists
-/// addresses that not every host can reach, and `weft status` would report them for ever.
+/// Hands the token to the router, and waits for a peer to answer.
 pub(super) fn join(context: &Context<'_>, plan: &Plan, token: &JoinToken) -> Result<Answer, CliError> {
-    let targets = plan.peers.iter().filter_map(|peer| peer.parse::<Target>().ok());
-    let targets: Vec<String> = targets.map(|target| target.to_string()).collect();
-    let errors = |status: &Status| -> Vec<(String, ApiError)> {
-        let error = |target: &String| Some((target.clone(), peer::result(status, target).err()?));
-        targets.iter().filter_map(error).collect()
-    };
-    let is_refusal = |(_, error): &(String, ApiError)| error.code == ErrorCode::Failed;
-
-    if plan.uses_token {
-        call(context, &token.request())?;
-    }
-    // A member that has just restarted needs no new targets.
-    let before = wait(context, GRACE, |status| plan.is_first || is_connected(status))?;
-    if !is_connected(&before) && targets.iter().any(|target| !before.targets.contains(target)) {
-        context.call(&Request::PeerAdd { peers: targets.clone(), replace: false })?;
-    }
+    let keys = if plan.uses_token { token.keys() } else { Vec::new() };
+    call(context, &Request::Join { keys, hints: plan.hints.clone() })?;
     let is_answered = |status: &Status| {
-        let refusals = errors(status).into_iter().filter(is_refusal).count();
-        is_connected(status) || refusals > 0 && refusals == targets.len()
+        is_connected(status) || dials(status).next().is_some() && dials(status).all(is_refused)
     };
     let mut status = wait(context, ANSWER_TIMEOUT, is_answered)?;
     if plan.uses_token && is_connected(&status) {
         await_admin(context, token)?;
         status = wait(context, ANSWER_TIMEOUT, is_answered)?;
     }
-    if !is_connected(&status) {
-        let errors = errors(&status);
-        let Some((target, refusal)) = errors.iter().find(|error| is_refusal(error)) else {
-            let cause = status
-                .problems
-                .iter()
-                .find(|problem| matches!(problem.code, Code::PathTooSmall | Code::TargetUnreachable));
-            let reason = match (cause, errors.first()) {
-                (Some(cause), _) => format!("{}; {}. The router keeps trying", cause.message, cause.remedy),
-                (None, Some((_, error))) => error.message.clone(),
-                (None, None) => "the router keeps trying".to_owned(),
+    if is_connected(&status) {
+        return Ok(describe(&wait(context, READY_TIMEOUT, |status| status.ready)?, plan));
+    }
+    let Some(refused) = dials(&status).find(|dial| is_refused(dial)) else {
+        let mut problems = status.problems.iter();
+        let reason =
+            match problems.find(|one| matches!(one.code, Code::PathTooSmall | Code::TargetUnreachable)) {
+                Some(cause) => format!("{}; {}. The router keeps trying", cause.message, cause.remedy),
+                None => "the router keeps trying; see `weft status`".to_owned(),
             };
-            return Ok(Answer::Pending(ApiError::not_now(format!("no peer answers yet: {reason}"))));
-        };
-        let dialled = peer::dial(&status, target);
-        let reason = dialled.and_then(|connection| connection.error.as_deref()).unwrap_or(&refusal.message);
-        let mut message = format!("cannot join through {target}: {reason}");
-        if peer::dial_error(&status, target) == Some(DialError::OtherSecret) {
-            message = format!("{message}; {STALE_TOKEN}");
-        }
-        return Err(ApiError::failed(message).into());
+        return Ok(Answer::Pending(ApiError::not_now(format!("no peer answers yet: {reason}"))));
+    };
+    let reason = refused.error.as_deref().unwrap_or_default();
+    let mut message = format!("cannot join through {}: {reason}", refused.address);
+    if refused.error_code == Some(DialError::OtherSecret) {
+        message = format!("{message}; {STALE_TOKEN}");
     }
-    if plan.has_guessed_peers {
-        let status = wait(context, GRACE, |status| errors(status).is_empty())?;
-        let silent: Vec<String> = errors(&status).into_iter().map(|(target, _)| target).collect();
-        if !silent.is_empty() && silent.len() < targets.len() {
-            context.call(&Request::PeerForget { peers: silent })?;
-        }
-    }
-    let status = wait(context, READY_TIMEOUT, |status| status.ready)?;
-    Ok(describe(&status, plan))
+    Err(ApiError::failed(message).into())
+}
+
+/// Returns the connections, except those that have led back to this router.
+fn dials(status: &Status) -> impl Iterator<Item = &Connection> {
+    status.connections.iter().filter(|connection| connection.state != ConnectionState::Failed)
+}
+
+fn is_refused(dial: &Connection) -> bool {
+    dial.error_code.is_some_and(DialError::is_refusal)
 }

@@ -9,7 +9,7 @@ use weft_router::config::{format_keys, parse_keyring};
 use weft_router::io::clock;
 use weft_router::store::State;
 
-use super::files::{self, Installed};
+use super::files::Installed;
 use super::secrets::{self, Offer};
 use super::settings::Settings;
 use super::token::JoinToken;
@@ -47,9 +47,8 @@ pub(super) struct Plan {
     pub(super) secret: Option<(PathBuf, Keyring)>,
     /// How the given keys relate to those of the host. An unrelated one stays only if a peer accepts it.
     pub(super) offer: Offer,
-    /// The peers to join through, and whether they come from the token instead of from the user.
-    pub(super) peers: Vec<String>,
-    pub(super) has_guessed_peers: bool,
+    /// The token's addresses, unless the user has named peers.
+    pub(super) hints: Vec<String>,
 }
 
 impl Plan {
@@ -62,19 +61,14 @@ impl Plan {
         let is_new = history.state.is_none();
         let is_first = is_new && host.setting("cluster-id").is_none();
         let mut offered = given_secret(wanted.remove("secret-file"))?;
-        let has_guessed_peers = wanted.get("peers").is_none();
-        let mut peers = Vec::new();
+        let mut hints = Vec::new();
         choose_cluster(host, history, token, &mut wanted)?;
         if let Some(token) = token {
             let agrees =
                 offered.is_none_or(|given| secrets::merge(given, token.keyring).1 != Offer::Unrelated);
             ensure!(agrees, "the token is for another secret; remove --secret-file and WEFT_SECRET");
             offered = Some(secrets::with_secrets(token.keyring, offered.unwrap_or(token.keyring)));
-            token.complete(&mut wanted, &host.config, !is_first)?;
-            peers = wanted.get("peers").unwrap_or_default().to_vec();
-            if has_guessed_peers && (!is_first || host.config.get("peers").is_some()) {
-                wanted.remove("peers"); // The running router adds them.
-            }
+            hints = token.complete(&mut wanted, &host.config, !is_first)?;
         }
         let is_set = |key| wanted.get(key).or(host.config.get(key)).is_some_and(|words| !words.is_empty());
         let founds = is_first && !["peers", "cluster-id", "init"].into_iter().any(is_set);
@@ -125,18 +119,7 @@ impl Plan {
             bail!("'{key}' cannot change on a host that is set up; omit it, or run `weft uninstall` first");
         }
         let before = host.text()?;
-        Ok(Self {
-            is_first,
-            is_new,
-            founds,
-            uses_token,
-            before,
-            changes,
-            secret,
-            offer,
-            peers,
-            has_guessed_peers,
-        })
+        Ok(Self { is_first, is_new, founds, uses_token, before, changes, secret, offer, hints })
     }
 
     /// Writes the secret file. Returns whether it has changed.
@@ -149,18 +132,6 @@ impl Plan {
     /// Writes the config file. Returns whether it has changed.
     pub(super) fn write_config(&self, host: &Host, installed: &mut Installed) -> anyhow::Result<bool> {
         installed.put(&host.path, self.changes.edit(&self.before)?.as_bytes(), 0o644)
-    }
-
-    /// Replaces the token's addresses in the config file with those that have answered.
-    pub(super) fn keep_peers(&mut self, host: &Host, peers: Vec<String>) -> anyhow::Result<()> {
-        if self.changes.get("peers").is_none_or(|written| written == peers) {
-            return Ok(());
-        }
-        self.changes.set_list("peers", peers);
-        let written = fs::metadata(&host.path)?.modified()?;
-        files::replace(&host.path, self.changes.edit(&self.before)?.as_bytes(), 0o644)?;
-        // The router already has these peers, so the next call must not take this for an edit that needs a restart.
-        Ok(fs::File::open(&host.path)?.set_modified(written)?)
     }
 }
 

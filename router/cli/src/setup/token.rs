@@ -4,14 +4,11 @@ pub(super) mod command;
 mod schema;
 
 use std::io::{self, IsTerminal, Read};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use nix::net::if_::InterfaceFlags;
-use weft_api::{
-    ConnectionState, Direction, IssuedToken, Request, Response, Sensitive, Status, Token, Transport,
-};
+use weft_api::{IssuedToken, Request, Response, Sensitive, Status, Token};
 use weft_gossip::schema::Schema;
 use weft_gossip::{ClusterId, Keyring, Target, TokenKey, TokenRefusal, TokenTerms};
 use weft_router::config::parse_keyring;
@@ -28,10 +25,6 @@ const FIXED: [(&str, &str); 3] = [("range", "10.32.0.0/12"), ("ipv6-prefix", NON
 const INHERITED: [&str; 4] = ["port", "vxlan-port", "cipher", "mtu"];
 /// The settings that describe the underlay of one site. Only a host of that site inherits them.
 const OF_SITE: [&str; 2] = ["site", "trusted-subnets"];
-/// The name prefixes of interfaces whose addresses other hosts cannot reach: the bridges of container runtimes.
-const LOCAL_INTERFACES: [&str; 5] = ["docker", "br-", "cni", "podman", "virbr"];
-/// The most addresses of this host, and of other hosts, in a token. More would make it hard to copy.
-const ADDRESSES: usize = 3;
 /// How long a token admits hosts without `--ttl`.
 const DEFAULT_TTL: Duration = Duration::from_hours(1);
 /// The maximum length of the text of a token, in bytes.
@@ -113,13 +106,7 @@ impl JoinToken {
         if let Some(mtu) = status.mtu {
             settings.set("mtu", mtu.to_string());
         }
-        let port = host.setting("port").map_or(Ok(weft_gossip::DEFAULT_PORT), str::parse)?;
-        let listen = host.setting("listen").map(str::parse::<IpAddr>).transpose()?;
-        let own = listen
-            .filter(|ip| !ip.is_unspecified())
-            .map_or_else(|| own_addresses(status), |ip| Ok(vec![ip]))?;
-        let own = own.into_iter().map(|ip| (SocketAddr::new(ip, port), status.peer.gateway));
-        let near = own.chain(neighbours(status, port)).map(|(address, is_gateway)| Contact {
+        let near = issued.this_site.into_iter().map(|(address, is_gateway)| Contact {
             address,
             is_gateway,
             site: None,
@@ -156,9 +143,9 @@ impl JoinToken {
         }
     }
 
-    /// Returns the request that hands the token to the router.
-    pub(super) fn request(&self) -> Request {
-        Request::Join { keys: self.keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect() }
+    /// Returns the token's keys, as the router takes them.
+    pub(super) fn keys(&self) -> Vec<Sensitive> {
+        self.keys.iter().map(|key| Sensitive(hex::encode(key.to_wire()))).collect()
     }
 
     fn encode(&self) -> String {
@@ -195,13 +182,14 @@ impl JoinToken {
         weft_gossip::schema::decode(&bytes, LIMIT).map_err(|_| anyhow!(too_new).into())
     }
 
-    /// Adds the shared settings and the peers to the `flags` of a host whose config file is `file`.
+    /// Adds the shared settings to the `flags` of a host whose config file is `file`. Returns the
+    /// addresses for the first contact, unless the flags name peers.
     pub(super) fn complete(
         &self,
         flags: &mut Settings,
         file: &ConfigFile,
         is_member: bool,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<String>> {
         let own = |flags: &Settings, key: &str| flags.get(key).or(file.get(key)).map(|words| words.join(","));
         let shared = |key: &str| self.settings.get(key).map(|words| words.join(","));
         let id = self.cluster.to_string();
@@ -235,13 +223,13 @@ impl JoinToken {
                 }
             }
         }
-        if flags.get("peers").is_none() {
-            let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
-            let targets = self.targets(other_site.as_ref(), is_gateway);
-            // A member has its own peers, so it can take the secrets from a token of any site.
-            flags.set_list("peers", if is_member { targets.unwrap_or_default() } else { targets? });
+        if flags.get("peers").is_some() {
+            return Ok(Vec::new());
         }
-        Ok(())
+        let is_gateway = own(flags, "gateway").is_some_and(|gateway| gateway == "true");
+        let targets = self.targets(other_site.as_ref(), is_gateway);
+        // A member has its own peers, so it can take the secrets from a token of any site.
+        if is_member { Ok(targets.unwrap_or_default()) } else { targets }
     }
 
     /// Returns what a new host dials. `site` is its site, if that is not the issuer's.
@@ -264,48 +252,6 @@ impl JoinToken {
         );
         Ok(targets)
     }
-}
-
-/// Returns the underlay addresses of this host, those of IPv4 first. The new host keeps the ones that answer.
-fn own_addresses(status: &Status) -> anyhow::Result<Vec<IpAddr>> {
-    let published = status.published.iter().map(|service| service.address.to_string());
-    let vips: Vec<String> =
-        published.chain(status.egress.iter().map(|egress| egress.address.to_string())).collect();
-    let mut addresses = Vec::new();
-    for interface in nix::ifaddrs::getifaddrs().context("cannot list the addresses of this host")? {
-        let name = &interface.interface_name;
-        let is_local =
-            *name == status.bridge || LOCAL_INTERFACES.iter().any(|prefix| name.starts_with(prefix));
-        let is_up = interface.flags.contains(InterfaceFlags::IFF_UP);
-        let Some(address) = interface.address.filter(|_| is_up && !is_local) else { continue };
-        let four = address.as_sockaddr_in().map(|address| address.ip()).filter(|ip| !ip.is_link_local());
-        let six =
-            address.as_sockaddr_in6().map(|address| address.ip()).filter(|ip| !ip.is_unicast_link_local());
-        addresses.extend(four.map(IpAddr::V4).or(six.map(IpAddr::V6)));
-    }
-    addresses.retain(|ip| !ip.is_loopback() && !vips.contains(&ip.to_string()));
-    addresses.sort_by_key(IpAddr::is_ipv6);
-    addresses.truncate(ADDRESSES);
-    Ok(addresses)
-}
-
-/// Returns some connected routers of this site, gateways first, so that the token outlives the host that printed it.
-fn neighbours(status: &Status, port: u16) -> Vec<(SocketAddr, bool)> {
-    let mut found = Vec::new();
-    for connection in &status.connections {
-        let Ok(mut address) = connection.address.parse::<SocketAddr>() else { continue };
-        if connection.state != ConnectionState::Established || connection.transport != Transport::Tcp {
-            continue;
-        }
-        if connection.direction == Direction::Inbound {
-            address.set_port(port); // The peer has dialled from an ephemeral port.
-        }
-        let peer = status.peers.iter().find(|peer| Some(&peer.name) == connection.peer.as_ref());
-        found.push((address, peer.is_some_and(|peer| peer.gateway)));
-    }
-    found.sort_by_key(|(_, is_gateway)| !is_gateway);
-    found.truncate(ADDRESSES);
-    found
 }
 
 #[cfg(test)]
@@ -363,7 +309,13 @@ mod tests {
     fn complete(token: &JoinToken, flags: &str) -> Result<Settings, String> {
         let mut settings = given(flags);
         let token = JoinToken::decode(&token.encode()).map_err(|error| error.to_string())?;
-        token.complete(&mut settings, &ConfigFile::default(), false).map_err(|error| error.to_string())?;
+        let hints = token
+            .complete(&mut settings, &ConfigFile::default(), false)
+            .map_err(|error| error.to_string())?;
+        if !hints.is_empty() {
+            assert_eq!(settings.get("peers"), None, "hints are no configuration");
+            settings.set_list("peers", hints);
+        }
         Ok(settings)
     }
 

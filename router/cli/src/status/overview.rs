@@ -7,7 +7,7 @@ use anstyle::{AnsiColor, Style};
 use weft_api::{Datapath, IpamState, Peer, Status};
 
 use super::health;
-use super::text::{NOTHING, or_nothing, rtt_column};
+use super::text::{NOTHING, notes, or_nothing, relay_notes, rtt_column};
 use crate::table::{Table, printable, spaced};
 use crate::vip::port;
 
@@ -110,7 +110,7 @@ fn peers(status: &Status) -> String {
     if status.peers.iter().all(|peer| peer.sent_bytes.is_none()) {
         table.hide(&["SENT", "RECEIVED"]); // The kernel has no per-peer counters for fastpath.
     }
-    table.render(&["RTT", "SENT", "RECEIVED"])
+    table.render(&["RTT", "SENT", "RECEIVED"]) + &notes(relay_notes(status))
 }
 
 /// Counts the peers by datapath, and names those that are unreachable.
@@ -133,7 +133,7 @@ fn working_datapath(peer: &Peer) -> Option<Datapath> {
     peer.datapath.filter(|datapath| peer.reachable || datapath.is_kernel())
 }
 
-/// Formats the datapath to a peer with its relays, or `none` if no datapath works.
+/// Formats the datapath to a peer with its address or its relays, or `none` if no datapath works.
 fn datapath(status: &Status, peer: &Peer) -> String {
     let Some(datapath) = working_datapath(peer) else { return "none".to_owned() };
     let nickname = |name: &String| {
@@ -141,7 +141,11 @@ fn datapath(status: &Status, peer: &Peer) -> String {
         relay.map_or_else(|| name.clone(), |relay| relay.nickname.clone())
     };
     let relays: Vec<String> = peer.path.iter().map(nickname).collect();
-    if relays.is_empty() { datapath.to_string() } else { format!("{datapath} via {}", relays.join(", ")) }
+    match peer.address {
+        Some(address) => format!("{datapath} to {address}"),
+        None if relays.is_empty() => datapath.to_string(),
+        None => format!("{datapath} via {}", relays.join(", ")),
+    }
 }
 
 fn last_contact(peer: &Peer) -> String {

@@ -17,7 +17,7 @@ fn list<T: ToString>(pairs: impl IntoIterator<Item = (T, String)>) -> String {
 }
 
 /// Formats table footnotes from (row name, note) pairs. Rows with the same note share a line.
-fn notes(notes: impl Iterator<Item = (String, String)>) -> String {
+pub(super) fn notes(notes: impl Iterator<Item = (String, String)>) -> String {
     let mut names: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, note) in notes {
         names.entry(note).or_default().push(name);
@@ -26,6 +26,13 @@ fn notes(notes: impl Iterator<Item = (String, String)>) -> String {
         return String::new();
     }
     format!("\n{}", list(names.into_iter().map(|(note, names)| (names.join(", "), note))))
+}
+
+/// Returns a footnote for each peer that should have a direct path, but is relayed.
+pub(super) fn relay_notes(status: &Status) -> impl Iterator<Item = (String, String)> {
+    let note =
+        |peer: &Peer| Some((peer.nickname.clone(), format!("relayed: {}", peer.relay_reason.as_ref()?)));
+    status.peers.iter().filter_map(note)
 }
 
 /// Formats the table of connections, with footnotes that explain each connection's datapath or failure.
@@ -119,7 +126,11 @@ pub(super) fn peers(status: &Status) -> String {
     let held = peers.iter().filter(|peer| !peer.reachable && peer.datapath.is_some_and(Datapath::is_kernel));
     let silent = "its router is unreachable; the kernel datapath to its host is still up";
     table.render(&[])
-        + &notes(problems.chain(held.map(|peer| (peer.nickname.clone(), silent.to_owned()))))
+        + &notes(
+            problems
+                .chain(relay_notes(status))
+                .chain(held.map(|peer| (peer.nickname.clone(), silent.to_owned()))),
+        )
         + &remote_sites(&peers, &status.peer.site, &nickname)
 }
 

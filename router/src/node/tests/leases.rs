@@ -31,8 +31,8 @@ fn the_record_lists_containers_bridge_addresses_and_external_leases_with_their_a
     allocate(&mut bench, "other");
     let leases: Vec<Lease> = listed(&bench).into_values().collect();
     let lessees: Vec<_> = leases.iter().map(|lease| lease.lessee.clone()).collect();
-    assert_eq!(lessees, [Lessee::Container, Lessee::Bridge, Lessee::External(Some("other".into()))]);
-    assert!(leases.is_sorted_by(|one, next| one.since < next.since));
+    assert_eq!(lessees, [Lessee::Bridge, Lessee::Container, Lessee::External(Some("other".into()))]);
+    assert!(leases.is_sorted_by(|one, next| one.since <= next.since) && leases[1].since < leases[2].since);
     assert_eq!(listed(&restarted(&bench)), listed(&bench));
 }
 
@@ -46,7 +46,9 @@ fn a_link_whose_id_was_reused_replaces_the_saved_attachment() {
         again.links(&[AttachedLink { leased_at: Some(900_000), ..standing("web", true, Some(address)) }]);
         assert!(!words(&again.quiet()).contains(&"detach"));
         let lease = Lease { since: Timestamp(900_000), lessee: Lessee::Container, has_yielded: false };
-        assert_eq!((again.held("web"), listed(&again)), (vec![address], [(address, lease)].into()));
+        let mut leases = listed(&again);
+        leases.retain(|_, lease| lease.lessee != Lessee::Bridge);
+        assert_eq!((again.held("web"), leases), (vec![address], [(address, lease)].into()));
         assert!(again.node.status(again.now).attachments[0].names.is_empty(), "those were another's names");
     }
 }

@@ -67,7 +67,7 @@ fn a_member_signs_only_during_the_call_that_lends_it_the_secret() {
 fn a_ticket_outlasts_a_restart_and_an_authorization_outlasts_the_token() {
     let mut admin = founder();
     let Ok(Response::Token(token)) = ask(&mut admin, ISSUE) else { panic!("no token") };
-    let join = Request::Join { keys: token.keys };
+    let join = Request::Join { hints: Vec::new(), keys: token.keys };
     let mut pending = without_secret(&admin);
     assert_eq!(ask(&mut pending, join.clone()), Ok(Response::Joined { authorized: false }));
 

@@ -31,9 +31,9 @@ fn named(names: &[&str]) -> Request {
 fn a_container_has_the_name_of_its_namespace_until_it_is_given_others() {
     let mut bench = Bench::new();
     bench.attach("c1");
-    assert_eq!(sent_to_dns(bench.quiet()).unwrap(), ["c1 10.32.0.1"]);
+    assert_eq!(sent_to_dns(bench.quiet()).unwrap(), ["c1 10.32.0.2"]);
     bench.call(named(&["Web", "db"]));
-    assert_eq!(sent_to_dns(bench.quiet()).unwrap(), ["db web 10.32.0.1"]);
+    assert_eq!(sent_to_dns(bench.quiet()).unwrap(), ["db web 10.32.0.2"]);
     assert_eq!(bench.node.status(bench.now).attachments[0].names, ["db", "web"]);
     bench.attach("c1");
     assert_eq!(sent_to_dns(bench.quiet()), None, "attaching again changes nothing");

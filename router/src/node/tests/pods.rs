@@ -149,7 +149,7 @@ fn the_hosts_own_address_is_announced_immediately() {
     assert_eq!(bench.node.peers.network.all_endpoints().count(), 1);
     bench.call(Request::Hide);
     bench.quiet();
-    assert!(bench.node.peers.network.all_endpoints().next().is_none());
+    assert!(bench.node.peers.network.all_endpoints().all(|(.., endpoint)| !endpoint.is_exposed));
 }
 
 #[test]
@@ -173,7 +173,6 @@ fn a_pod_gets_its_routes_mac_and_mtu_and_keeps_them_over_a_restart() {
     let via = |text: &str| Some(text.parse().unwrap());
     let routes = [("10.99.1.0/24", "10.32.0.9"), ("10.98.0.0/16", "10.32.0.8")];
     assert_eq!(link.routes, routes.map(|(net, by)| (net.parse().unwrap(), via(by))));
-    assert!(bench.node.status(bench.now).exposed.is_empty(), "a gateway was named");
     bench.node.handle_kernel(KernelReport::Attached(call, Ok(())), bench.now);
     bench.quiet();
     let again = Bench::with(State::decode(&bench.node.state().encode()).unwrap());

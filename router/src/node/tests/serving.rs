@@ -56,7 +56,7 @@ fn without_policies(mut state: State) -> State {
 
 /// Returns how many containers a router would give to its DNS server for `peer`.
 fn in_dns(bench: &Bench, peer: PeerName) -> usize {
-    bench.node.local.names.for_dns(peer).len()
+    bench.node.local.names.for_dns(peer).iter().filter(|named| !named.is_host).count()
 }
 
 #[test]

@@ -79,8 +79,9 @@ impl Profiles {
             before.filter(|before| before.other_site == other_site).and_then(|before| before.address);
         let address = if !other_site {
             // Prefer the address of a live session. Otherwise keep the previous address while the record lists it.
-            let still_advertised = before.filter(|before| advertised.contains(before));
-            Some(in_session.or(still_advertised).or(advertised.first().copied())?)
+            let is_listed = |ip: &IpAddr| record.contacts().iter().any(|listed| listed.ip() == *ip);
+            let previous = || before.or(mesh.last_address(record.name)).filter(is_listed);
+            Some(in_session.or_else(previous).or(advertised.first().copied())?)
         } else if record.gateway.is_some() && self.gateway {
             in_session.or(before) // The addresses in its record may belong to other hosts in this site.
         } else {

@@ -244,6 +244,13 @@ impl Forwarding {
         }
         let is_relayed = self.datapaths.peer(peer).is_some_and(Peer::is_relayed);
         mesh.set(&peer, is_relayed.then_some(&RelayedPeer), now);
+        self.report_frames(peer, mesh, now);
+    }
+
+    /// Tells the mesh whether frames pass on the path of the session with a peer.
+    pub(super) fn report_frames(&self, peer: PeerName, mesh: &mut Mesh, now: Instant) {
+        let are_lost = |known: &Peer| known.is_relayed() || known.choice().datapath.is_none();
+        mesh.report_frames(peer, !self.datapaths.peer(peer).is_some_and(are_lost), now);
     }
 
     /// Searches for relays to a peer. Also starts a liveness check, because the gossip session is slow to detect a dead

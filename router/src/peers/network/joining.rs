@@ -72,7 +72,7 @@ pub(crate) fn first_silent(mesh: &Mesh) -> Option<String> {
 
 /// Whether `target` points to the peer in `record`, judging by the peer's advertised and session IP addresses.
 pub(super) fn is_at(mesh: &Mesh, record: &Record, target: &Target) -> bool {
-    let mut known = record.addresses().into_iter().chain(mesh.session_address(record.name));
+    let mut known = record.contacts().into_iter().chain(mesh.session_address(record.name));
     target.address().is_some_and(|target| known.any(|known| known.ip() == target.ip()))
 }
 

@@ -71,6 +71,8 @@ impl Network {
         let host = &self.settings.nickname;
         match self.mesh.admission(self.mesh.own_record(), now) {
             Ok(Admission::Admin | Admission::Authorized) => None,
+            // No admin can have seen a host that has not reached any peer.
+            Ok(Admission::Pending(_)) if self.mesh.records().next().is_none() => None,
             Ok(Admission::Pending(terms)) => {
                 let left = span(terms.expires.saturating_sub(self.mesh.unix_time(now).as_secs()));
                 let text = format!("no admin has authorized this host yet, so its membership ends in {left}");

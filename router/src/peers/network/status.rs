@@ -142,8 +142,27 @@ fn peer(network: &Network, record: &Record, linked: &[PeerName], counters: &Coun
         sent_bytes: sleeve.map(|session| session.sent_bytes),
         received_bytes: sleeve.map(|session| session.received_bytes),
         bridge_addresses: Vec::from_iter(network.bridge(record.name).unwrap_or_default().addresses),
+        address: network.forwarding.address(record.name).filter(|_| datapath.is_some() && relays.is_empty()),
+        relay_reason: relays.first().and_then(|_| relay_reason(network, record)),
         last_contact_ms: contact.map(|at| milliseconds(now.saturating_duration_since(at))),
     }
+}
+
+fn relay_reason(network: &Network, record: &Record) -> Option<String> {
+    let are_gateways = network.settings.gateway && record.gateway.is_some();
+    if network.is_in_other_site(record.name) && !are_gateways {
+        return None;
+    }
+    let Some(session) = network.mesh.session_address(record.name) else {
+        let failed =
+            Vec::from_iter(network.mesh.failed_addresses(record.name).iter().map(ToString::to_string));
+        let tried = if failed.is_empty() { String::new() } else { format!(" (tried {})", failed.join(", ")) };
+        return Some(format!("neither router has reached the other's mesh port{tried}"));
+    };
+    Some(match network.forwarding.datapaths.peer(record.name)?.is_relayed() {
+        true => format!("{} answers, but no frames pass over UDP", session.ip()),
+        false => "the direct link is slower or loses more".to_owned(),
+    })
 }
 
 /// Returns this site's lossy or slow inter-site links, for `weft status`.

@@ -494,6 +494,9 @@ async fn write_links(fastpath: &mut Fastpath, desired: &DesiredKernel, status: &
     let was_changed =
         result.iter().flat_map(|report| &report.changes.links).any(|change| has_entries(change.link()));
     status.problems.set(Component::Bridge, result.err());
+    if let Ok(underlay) = fastpath.inspector().underlay().await {
+        status.underlay = Some(underlay);
+    }
     status.links = fastpath.attached_links().await.ok().map(Vec::from_iter);
     was_changed || health(status) != before
 }

@@ -21,6 +21,7 @@ const SAVED_AT: Duration = Duration::from_secs(1_800_000_000);
 
 fn config(key: [u8; 32], state: &State, directory: Vec<u8>) -> MeshConfig {
     MeshConfig {
+        known_addresses: Vec::new(),
         identity: Identity::from_secret(key),
         cluster_id: state.launch.cluster_id,
         incarnation: Incarnation(state.launch.incarnation),

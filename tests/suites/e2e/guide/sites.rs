@@ -50,11 +50,13 @@ fn a_second_site_joins_with_the_lines_of_the_readme() -> Result<()> {
         let hosts = [fabric.host_on("paris1", &[0])?, fabric.host_on("office1", &[1])?];
         let wan = Wan::new(fabric, &hosts)?;
         wan.allow_only(&[6783])?;
-        wan.set_edge(0, Edge::Public)?;
+        wan.set_edge(0, Edge::OneToOne)?;
+        let public = wan.public_address(&hosts[0]);
         wan.set_edge(1, Edge::Nat)?;
         let machines =
             hosts.into_iter().map(|host| Machine::start(fabric, host)).collect::<Result<Vec<_>>>()?;
         machines.iter().try_for_each(|machine| copy_archive(machine, "weft"))?;
+        machines[1].shell(&format!("echo {public} paris1.example.org >> /etc/hosts"))?;
         steps.iter().try_for_each(|step| step.follow(&machines))?;
         log_in(&machines[0], &machines[1])
     })

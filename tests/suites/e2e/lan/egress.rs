@@ -61,7 +61,7 @@ fn the_containers_of_a_name_use_the_egress_vip_and_others_their_host_address() -
                     == json!({"name": "web", "address": VIP, "host": site.hosts[owner].name()}),
                 "{listed:#}"
             );
-            ensure!(site.hosts[elsewhere].weft(&["hide"])?.stderr.contains("weft egress"));
+            ensure!(site.hosts[elsewhere].expect(&["hide"])?.contains("keep their external access"));
             site.hosts[2].expect(&["egress", "--remove", "web"])?;
             let is_own = || {
                 Ok(ask(site.container(elsewhere).netns(), 5000, server)?.is_ok_and(|said| said.client == own))

@@ -143,7 +143,8 @@ fn neither_a_bridge_address_nor_an_unapproved_subnet_opens_anything() -> Result<
         let status = east.wait_status("it has an address", SOON, |status| {
             status["peer"]["bridge_addresses"][0].is_string()
         })?;
-        let bridge = first_address(status["peer"]["bridge_addresses"][0].as_str().unwrap_or_default())?;
+        let bridge: std::net::IpAddr =
+            status["peer"]["bridge_addresses"][0].as_str().unwrap_or_default().parse()?;
         let mut app = fabric.container("app")?;
         west.attach(&mut app)?;
         wait_reaches(east.netns(), app.address(), SOON)?;

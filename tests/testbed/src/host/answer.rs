@@ -5,6 +5,12 @@ use std::net::Ipv4Addr;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
+/// Counts the leases in a status, without that of the host's own bridge.
+pub fn leases(status: &Value) -> Option<usize> {
+    let used = usize::try_from(status["ipam"]["used"].as_u64()?).ok()?;
+    used.checked_sub(status["peer"]["bridge_addresses"][0].is_string().into())
+}
+
 /// The address of the first `ADDRESS/LEN` line.
 ///
 /// # Errors

@@ -48,6 +48,8 @@ pub(crate) fn status() -> Status {
         ..connection(Some("host4"), "[fd00::4]:51234")
     };
     let peer = |name: &str, nickname: &str| Peer {
+        address: None,
+        relay_reason: None,
         bridge_addresses: vec![[10, 47, 255, 0].into()],
         version: Some("0.1.0".to_owned()),
         name: name.to_owned(),
@@ -165,10 +167,11 @@ fn each_section_has_a_table() {
   host2          secret set and link not trusted
 ";
     assert_eq!(connections(&status()), expected);
-    let expected = "  NICKNAME  ID                ROLE    SITE     REACHABLE  HOPS  VIA    VERSION
-  host2     1111222233334444  member  default  yes           1  -      0.1.0
-  host5     5555666677778888  admin   default  yes           2  host2  0.1.0
-  host6     9999aaaabbbbcccc  member  default  no            -  -      0.1.0
+    let expected = "  NICKNAME  ID                ADDRESS      ROLE    PATH       VERSION
+  host1     8c1f0a3be27d9954  -            admin   local      0.1.0
+  host2     1111222233334444  10.47.255.0  member  direct     0.1.0
+  host5     5555666677778888  10.47.255.0  admin   via host2  0.1.0
+  host6     9999aaaabbbbcccc  10.47.255.0  member  none       0.1.0
 ";
     assert_eq!(peers(&status()), expected);
     let expected = "  State       ready
@@ -266,7 +269,7 @@ fn an_empty_section_says_so() {
     let mut status = status();
     (status.targets, status.connections, status.peers, status.attachments) = (vec![], vec![], vec![], vec![]);
     assert_eq!(connections(&status), "  no connections\n");
-    assert_eq!(peers(&status), "  no other peers\n");
+    assert_eq!(peers(&status).lines().count(), 2, "only this host");
     assert_eq!(targets(&status), "  no targets\n");
     assert_eq!(attachments(&status), "  no attachments\n");
 }

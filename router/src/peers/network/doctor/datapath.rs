@@ -81,6 +81,18 @@ impl Advice<'_> {
             let advice = self.about(reason).unwrap_or_else(wait);
             return peer.is_cut_off(now).then_some(Fault { severity: Severity::Error, text, advice });
         }
+        if is_relayed && !self.peer.other_site && !self.network.mesh.has_session(record.name) {
+            let text = "frames are relayed through other hosts, because neither router can dial the other";
+            let port = self.peer.sleeve.map_or(weft_gossip::DEFAULT_PORT, |address| address.port());
+            let remedy = format!(
+                "open TCP and UDP {port} on one side; if `weft peer list` shows that its public address was not tried, give it to `weft peer add`"
+            );
+            return Some(Fault {
+                severity: Severity::Warning,
+                text: text.to_owned(),
+                advice: (Code::DatapathFailed, remedy),
+            });
+        }
         if is_relayed {
             // Acks return through the relay too, so each router has tested the direction in which it sends.
             let is_mutual = record.entries.contains::<RelayedPeer>(&self.network.settings.me);

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weft_api::{Code, Finding, Installation, Problem, Remedy};
-use weft_gossip::{ConnectionError, ConnectionView, PeerName, Record, Refusal, Target, TransportKind};
+use weft_gossip::{
+    ConnectionError, ConnectionState, ConnectionView, PeerName, Record, Refusal, Target, TransportKind,
+    is_private,
+};
 
 use super::{NAMED, Network, list};
 use crate::peers::Electorate;
@@ -64,7 +67,44 @@ pub(crate) fn target_problems(network: &Network) -> Vec<Problem> {
     let silent = mesh.records().filter(|record| !mesh.reaches(record.name));
     let absent: Vec<&Record> = silent.chain(mesh.suspended()).collect();
     let unknown = unanswered(network).filter(|dial| meant_peer(network, dial, &absent).is_none());
-    unknown.filter_map(|dial| target_problem(network, &dial)).collect()
+    let hints = Vec::from_iter(mesh.hints().iter().map(ToString::to_string));
+    let mut problems: Vec<_> = unknown.filter_map(|dial| target_problem(network, &dial)).collect();
+    problems.retain(|problem| problem.code != Code::TargetUnreachable || !hints.contains(&problem.subject));
+    problems.extend(hint_problem(network, &hints));
+    problems
+}
+
+/// Reports that no router answers at any address of the token.
+fn hint_problem(network: &Network, addresses: &[String]) -> Option<Problem> {
+    let hints = network.mesh.hints();
+    let (scheme, protocol) = match hints.first()?.transport() {
+        TransportKind::Quic => ("quic://", "UDP"),
+        TransportKind::Tcp => ("", "TCP"),
+    };
+    // Where two clouds have the same private range, an address may lead to this very router.
+    let is_futile = |dial: ConnectionView| {
+        dial.state == ConnectionState::Failed || dial.unreachable && refused(network, "", &[&dial]).is_none()
+    };
+    if !network.mesh.connections().filter(|dial| addresses.contains(&dial.address)).all(is_futile) {
+        return None;
+    }
+    let add = network.settings.host.weft(["peer", "add", &format!("{scheme}ADDRESS")]);
+    let check = format!("check that a router runs there, and that its {protocol} port is open");
+    let tried = list(addresses);
+    let (text, remedy) = if hints.iter().filter_map(Target::address).all(|hint| is_private(hint.ip())) {
+        (
+            format!("the token has only private addresses ({tried}), and none answers"),
+            format!(
+                "from another network, run `{add}` with the public address of that host; otherwise {check}"
+            ),
+        )
+    } else {
+        (
+            format!("no address of the token answers ({tried})"),
+            format!("{check}, or run `{add}` with another"),
+        )
+    };
+    Some(Problem::error(Code::TargetUnreachable, tried, text, remedy))
 }
 
 /// Whether a target has not answered since the start.
@@ -73,14 +113,17 @@ pub(crate) fn awaits_target(network: &Network) -> bool {
 }
 
 fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
-    network
-        .mesh
-        .connections()
-        .filter(|dial| dial.session.is_none() && dial.peer.is_none() && is_unanswered(dial))
+    let mesh = &network.mesh;
+    let reachable: Vec<&Record> = mesh.records().filter(|record| mesh.reaches(record.name)).collect();
+    // An address is no problem while its host is reachable by another path.
+    let is_spare = move |dial: &ConnectionView| {
+        meant_peer(network, dial, &reachable).is_some() && refused(network, "", &[dial]).is_none()
+    };
+    mesh.connections().filter(move |dial| dial.session.is_none() && is_unanswered(dial) && !is_spare(dial))
 }
 
-/// Finds the unreachable peer at a target that has not answered since the start.
-fn meant_peer(network: &Network, dial: &ConnectionView, silent: &[&Record]) -> Option<PeerName> {
+/// Finds the peer at a target that has not answered since the start.
+fn meant_peer(network: &Network, dial: &ConnectionView, among: &[&Record]) -> Option<PeerName> {
     let target: Target = dial.address.parse().ok()?;
     let is_meant = |record: &&&Record| {
         let is_named = target.host().split('.').next() == Some(record.nickname.as_str());
@@ -88,7 +131,7 @@ fn meant_peer(network: &Network, dial: &ConnectionView, silent: &[&Record]) -> O
         network.is_in_other_site(record.name) == (dial.transport == TransportKind::Quic)
             && (is_named || is_at(&network.mesh, record, &target))
     };
-    silent.iter().find(is_meant).map(|record| record.name)
+    among.iter().find(is_meant).map(|record| record.name)
 }
 
 /// Merges the problems that have the same remedy if there are many, as after a partition. Keeps all their commands.

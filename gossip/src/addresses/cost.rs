@@ -1,0 +1,116 @@
+//! The rule that ranks the paths between two hosts.
+//!
+//! Before a dial, the cost is an estimate from the peer's record. In the handshake, each side states
+//! the cost of its own end, and the higher one counts, so both rank their sessions alike.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::{MeshAddresses, Nic, link_of};
+use crate::event::Connected;
+
+/// The kinds of paths, best first. The numbers are part of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    PrivateLan = 10,
+    PublicLan = 20,
+    PrivateRoute = 30,
+    PublicRoute = 40,
+    Nat = 50,
+    Tunnel = 60,
+}
+
+/// The rank of a path. The lowest is the best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cost(pub(crate) u32);
+
+impl Cost {
+    /// A session with a router that ranks no paths. Nothing beats it, so it never moves.
+    pub(crate) const UNRANKED: Self = Self(0);
+    pub(crate) const NAT: Self = Self::of(Kind::Nat, false);
+    /// An address that is worth a dial only if no other works.
+    pub(crate) const LAST_RESORT: Self = Self(1000);
+    /// A session on whose path no frames pass.
+    pub(crate) const BROKEN: Self = Self(1001);
+
+    /// Any path in a trusted subnet beats any other, because it allows fastpath.
+    const fn of(kind: Kind, is_trusted: bool) -> Self {
+        Self(kind as u32 + if is_trusted { 0 } else { 100 })
+    }
+
+    /// Combines the costs of a session's two ends.
+    pub(crate) fn of_session(ours: Self, theirs: Self, is_translated: bool) -> Self {
+        if ours.min(theirs) == Self::UNRANKED {
+            return Self::UNRANKED;
+        }
+        let lowest = if is_translated { Self::NAT } else { ours };
+        ours.max(theirs).max(lowest).min(Self::LAST_RESORT)
+    }
+}
+
+/// Whether the internet has no route to an address: RFC 1918, RFC 6598 and RFC 4193.
+pub fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(four) => four.is_private() || matches!(four.octets(), [100, 64..128, ..]),
+        IpAddr::V6(six) => six.is_unique_local(),
+    }
+}
+
+/// The interfaces from which this router dials.
+#[derive(Debug, Default)]
+pub(crate) struct LocalNics {
+    pub(crate) all: Vec<Nic>,
+    /// Whether the operator has bound the router to one address.
+    pub(crate) is_bound: bool,
+}
+
+impl LocalNics {
+    /// Returns the cost of this end of a connection.
+    pub(crate) fn cost_of(&self, connected: &Connected) -> Cost {
+        let remote = connected.remote.ip().to_canonical();
+        // An outbound QUIC connection does not know its local address.
+        let local = connected.local.map(|local| local.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
+        let nic = link_of(&self.all, local.unwrap_or(remote));
+        let kind = kind(nic, remote, nic.is_some_and(|nic| nic.address.contains(&remote)));
+        Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted))
+    }
+
+    /// Returns the addresses of a peer with their estimated costs.
+    pub(crate) fn rank(&self, peer: &MeshAddresses, is_other_site: bool) -> Vec<(SocketAddr, Cost)> {
+        let all = peer.all().into_iter();
+        all.map(|address| (address, self.estimate(address.ip(), peer, is_other_site))).collect()
+    }
+
+    fn estimate(&self, address: IpAddr, peer: &MeshAddresses, is_other_site: bool) -> Cost {
+        let theirs = link_of(&peer.nics, address);
+        let ours = link_of(&self.all, address);
+        let is_own = ours.is_some_and(|nic| nic.address.addr() == address);
+        let has_version = self.all.iter().any(|nic| nic.address.addr().is_ipv4() == address.is_ipv4());
+        if is_own || !has_version || self.is_bound && ours.is_none() {
+            return Cost::LAST_RESORT;
+        }
+        let kind = kind(theirs, address, ours.is_some());
+        // Two sites rarely share their private networks, and a QUIC dial costs some 20 kB.
+        if kind != Kind::Tunnel && is_other_site || peer.observed.contains(&address) {
+            return Cost::NAT;
+        }
+        let is_trusted =
+            theirs.is_some_and(|nic| nic.is_trusted) && self.all.iter().any(|nic| nic.is_trusted);
+        Cost::of(kind, is_trusted)
+    }
+
+    /// Whether the host has IPv4, but no address at which the internet reaches it.
+    pub(crate) fn is_behind_nat(&self) -> bool {
+        let mut addresses = self.all.iter().map(|nic| nic.address.addr()).filter(IpAddr::is_ipv4).peekable();
+        !self.is_bound && addresses.peek().is_some() && addresses.all(is_private)
+    }
+}
+
+fn kind(nic: Option<&Nic>, remote: IpAddr, is_on_link: bool) -> Kind {
+    match (is_on_link, is_private(remote)) {
+        _ if nic.is_some_and(|nic| nic.is_tunnel) => Kind::Tunnel,
+        (true, true) => Kind::PrivateLan,
+        (true, false) => Kind::PublicLan,
+        (false, true) => Kind::PrivateRoute,
+        (false, false) => Kind::PublicRoute,
+    }
+}

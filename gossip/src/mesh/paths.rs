@@ -1,0 +1,143 @@
+//! What the application tells the mesh about the underlay, and the addresses that outlive a restart.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use super::Mesh;
+use crate::addresses::{NIC_LIMIT, Nic};
+use crate::dialer::Key;
+use crate::peer::PeerName;
+use crate::record::{Record, keep_session};
+use crate::target::Target;
+
+/// So many addresses are saved even if the records have them, because the saved records may be lost.
+const ALWAYS_SAVED: usize = 8;
+
+impl Mesh {
+    /// Sets the addresses of the host's interfaces, the most useful first.
+    pub fn set_nics(&mut self, mut nics: Vec<Nic>, now: Instant) {
+        let connector = &mut self.connections.connector;
+        if connector.nics.is_bound {
+            let bound = self.own.record.addresses();
+            nics = bound.iter().filter_map(|address| Nic::with_address(&nics, address.ip())).collect();
+        }
+        nics.truncate(NIC_LIMIT);
+        if connector.nics.all == nics {
+            return;
+        }
+        self.own.set_nics(&nics, now);
+        connector.nics.all = nics;
+        connector.dialer.seeks_own_address = connector.nics.is_behind_nat();
+        connector.dialer.forget_dials();
+        for peer in self.records().map(|record| record.name).collect::<Vec<_>>() {
+            self.discover(peer, true, now);
+        }
+    }
+
+    /// Notes whether frames reach a peer directly. If they do not for some seconds, the session moves
+    /// to another address, if one answers.
+    pub fn report_frames(&mut self, peer: PeerName, do_pass: bool, now: Instant) {
+        self.connections.report_frames(peer, do_pass, self.extra_timeout(now), now);
+    }
+
+    /// Sets the addresses of a token. They are dialled in order, until there is a session with any peer.
+    pub fn set_hints(&mut self, hints: &[Target], now: Instant) {
+        if hints.is_empty() || self.connections.sessions().next().is_some() {
+            return;
+        }
+        for old in self.hints().iter().filter(|old| !hints.contains(old)) {
+            self.connections.forget_target(old, now);
+        }
+        self.connections.connector.dialer.add_hints(hints, now);
+        self.expect_peers(now);
+        self.advance(now);
+    }
+
+    /// The hints that are still dialled. The caller persists them.
+    pub fn hints(&self) -> Vec<Target> {
+        self.connections.connector.dialer.targets_where(|candidate| candidate.is_hint)
+    }
+
+    /// The addresses at which peers have answered, unless their records say as much. The caller
+    /// persists them for [`MeshConfig::known_addresses`](crate::MeshConfig::known_addresses).
+    pub fn known_addresses(&self) -> Vec<(PeerName, Target)> {
+        let dialer = &self.connections.connector.dialer;
+        let mut known = Vec::new();
+        for (key, candidate) in dialer.candidates() {
+            let Some(peer) = candidate.peer else { continue };
+            let is_obvious = || {
+                let first = self.record(peer).and_then(|record| self.first_address(record));
+                let has_target = known.iter().any(|(other, target)| *other == peer && target != key.target());
+                known.len() >= ALWAYS_SAVED && !has_target && first.as_ref() == Some(key.target())
+            };
+            if matches!(key, Key::Target(_)) || dialer.is_last_used(key) && !is_obvious() {
+                known.push((peer, key.target().clone()));
+            }
+        }
+        known
+    }
+
+    /// The address of the current or last session with a peer, which may be one of the previous run.
+    pub fn last_address(&self, peer: PeerName) -> Option<IpAddr> {
+        Some(self.connections.connector.dialer.last_used(peer)?.address()?.ip())
+    }
+
+    /// The addresses of a peer at which the last dial has failed.
+    pub fn failed_addresses(&self, peer: PeerName) -> Vec<Target> {
+        self.connections.connector.dialer.failed_addresses(peer)
+    }
+
+    /// Restores the result of [`Self::known_addresses`], in which each peer's last address comes last.
+    pub(super) fn recall(&mut self, known: Vec<(PeerName, Target)>, now: Instant) {
+        let obvious = self.records().filter_map(|record| Some((record.name, self.first_address(record)?)));
+        let mut last_used: Vec<_> = obvious.collect();
+        for (peer, target) in known {
+            if self.record(peer).is_some() {
+                self.connections.connector.dialer.set_peer_at(target.clone(), peer);
+            }
+            let is_wanted = self.directory.entry(peer).is_none() || self.wants_session(peer);
+            if is_wanted && target.address().is_some() {
+                last_used.push((peer, target));
+            }
+        }
+        let connector = &mut self.connections.connector;
+        if connector.discovery {
+            for (peer, target) in last_used {
+                connector.dialer.set_last_used(peer, target);
+                connector.dialer.learn(peer, &[], true, &mut connector.entropy, now);
+            }
+        }
+    }
+
+    fn first_address(&self, record: &Record) -> Option<Target> {
+        let first = record.addresses().into_iter().next().filter(|_| record.site == self.own.record.site);
+        first.map(Target::tcp)
+    }
+
+    fn wants_session(&self, peer: PeerName) -> bool {
+        self.record(peer).is_some_and(|record| keep_session(record.location(), self.own.record.location()))
+    }
+
+    /// Gives the dialer the addresses in a peer's record. Returns whether it dials any.
+    pub(super) fn discover(&mut self, peer: PeerName, restarted: bool, now: Instant) -> bool {
+        let Some(record) = self.directory.record(peer).filter(|_| self.wants_session(peer)) else {
+            return false;
+        };
+        self.connections.connector.discover(record, restarted, now)
+    }
+
+    pub(super) fn observed(&mut self, peer: PeerName, address: IpAddr, now: Instant) {
+        self.own.observe(peer, address, now);
+        self.connections.connector.dialer.seeks_own_address &= !self.own.observations.is_confirmed();
+    }
+
+    /// Ends the hints, because records take their place. Without discovery, one that has answered stays.
+    pub(super) fn drop_hints(&mut self, now: Instant) {
+        let connector = &self.connections.connector;
+        let spent =
+            connector.dialer.targets_where(|one| one.is_hint && (connector.discovery || one.peer.is_none()));
+        for hint in spent {
+            self.connections.forget_target(&hint, now);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The networks of ordinary hosts, drawn from a seed: clouds behind NAT, second LANs, a VPN and IPv6.
+//!
+//! This is the model for the simulator and for the tests on real hosts. It knows nothing of the mesh.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+use super::NodeId;
+use crate::identity::Entropy;
+
+/// How a cloud is connected to the IPv4 internet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Edge {
+    /// The hosts have public addresses on their NICs.
+    Public,
+    /// 1:1 NAT, whose public addresses do not work from inside.
+    OneToOne,
+    /// 1:1 NAT, whose public addresses work from everywhere.
+    Hairpin,
+    /// The hosts share one public address, which accepts no connection.
+    Nat,
+}
+
+/// A LAN with its router.
+#[derive(Debug, Clone, Copy)]
+pub struct Cloud {
+    /// The connection to the internet.
+    pub edge: Edge,
+    /// Selects the private range, which other clouds may have too.
+    pub range: u8,
+    /// Whether the hosts also have global IPv6 addresses.
+    pub has_ipv6: bool,
+}
+
+/// A host.
+#[derive(Debug, Clone, Copy)]
+pub struct Machine {
+    /// The index of its cloud.
+    pub cloud: u8,
+    /// The last byte of its addresses in that cloud.
+    pub number: u8,
+    /// Whether it is also on the second LAN of its cloud.
+    pub has_second_nic: bool,
+    /// Whether it is on the VPN, which spans all clouds.
+    pub has_vpn: bool,
+}
+
+/// The network that a connection takes, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Medium {
+    /// A link that both hosts are on.
+    Lan,
+    /// The internet.
+    Routed,
+    /// The VPN.
+    Tunnel,
+}
+
+/// A connection that the underlay allows. The arrays have the end that dials first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Route {
+    /// The host that answers.
+    pub to: NodeId,
+    /// The address of each end on its own interface.
+    pub local: [IpAddr; 2],
+    /// The address that each end sees of the other.
+    pub remote: [IpAddr; 2],
+    /// What it crosses.
+    pub medium: Medium,
+}
+
+/// Hosts and their networks. Every host can dial the first at its [public address](Self::public).
+#[derive(Debug, Clone)]
+pub struct Underlay {
+    /// At most three.
+    pub clouds: Vec<Cloud>,
+    /// Three to five.
+    pub machines: Vec<Machine>,
+    /// Whether each cloud is a site, in which every host is a gateway.
+    pub has_sites: bool,
+}
+
+impl Underlay {
+    /// Draws an underlay.
+    pub fn draw(seed: u64) -> Self {
+        const EDGES: [Edge; 4] = [Edge::OneToOne, Edge::Hairpin, Edge::Public, Edge::Nat];
+        let mut entropy = Entropy::seeded(seed);
+        let mut below = |limit: u8| entropy.bytes::<1>()[0] % limit;
+        let count = 2 + below(2);
+        let mut underlay = Self { clouds: Vec::new(), machines: Vec::new(), has_sites: below(3) == 0 };
+        for cloud in 0..count {
+            let edge = EDGES[usize::from(below(if cloud == 0 { 3 } else { 4 }))];
+            underlay.clouds.push(Cloud { edge, range: below(2), has_ipv6: below(3) == 0 });
+        }
+        let mut numbers = [0; 3];
+        for node in 0..3 + below(3) {
+            let cloud = if node < count { node } else { below(count) };
+            let number = &mut numbers[usize::from(cloud)];
+            *number += 1;
+            underlay.machines.push(Machine {
+                cloud,
+                number: *number,
+                has_second_nic: below(2) == 0,
+                has_vpn: below(2) == 0,
+            });
+        }
+        underlay
+    }
+
+    /// The cloud of a host.
+    pub fn cloud(&self, node: NodeId) -> Cloud {
+        self.clouds[usize::from(self.machines[node].cloud)]
+    }
+
+    /// The site of a host.
+    pub fn site(&self, node: NodeId) -> String {
+        format!("site{}", if self.has_sites { self.machines[node].cloud } else { 0 })
+    }
+
+    /// The IPv4 address from which the internet sees a host.
+    pub fn public(&self, node: NodeId) -> IpAddr {
+        let Machine { cloud, number, .. } = self.machines[node];
+        [198, 18, cloud, if self.cloud(node).edge == Edge::Nat { 200 } else { number }].into()
+    }
+
+    /// The addresses of a host, each with its interface: `eth0`, `eth1` or `vpn`.
+    pub fn addresses(&self, node: NodeId) -> Vec<(&'static str, IpNet)> {
+        let Machine { cloud, number, has_second_nic, has_vpn } = self.machines[node];
+        let Cloud { edge, range, has_ipv6 } = self.cloud(node);
+        let first = if edge == Edge::Public { self.public(node) } else { [10, 0, range, number].into() };
+        let six = Ipv6Addr::new(0x2001, 0xdb8, cloud.into(), 0, 0, 0, 0, number.into());
+        let mut all = vec![("eth0", IpNet::new_assert(first, 24))];
+        all.extend(has_second_nic.then(|| ("eth1", IpNet::new_assert([192, 168, 0, number].into(), 24))));
+        all.extend(has_ipv6.then(|| ("eth0", IpNet::new_assert(six.into(), 64))));
+        all.extend(has_vpn.then(|| ("vpn", IpNet::new_assert([100, 64, cloud, number].into(), 16))));
+        all
+    }
+
+    /// Returns where a dial ends; `None` if nothing answers.
+    pub fn route(&self, from: NodeId, address: IpAddr) -> Option<Route> {
+        let mut nodes = 0..self.machines.len();
+        let is_near = |node: NodeId| self.machines[node].cloud == self.machines[from].cloud;
+        let has_address = |node: NodeId| self.addresses(node).iter().any(|(_, net)| net.addr() == address);
+        let plain = |to, source: IpNet, medium| Route {
+            to,
+            local: [source.addr(), address],
+            remote: [address, source.addr()],
+            medium,
+        };
+        let own = self.addresses(from);
+        if let Some(&(interface, source)) = own.iter().find(|(_, net)| net.contains(&address)) {
+            let medium = if interface == "vpn" { Medium::Tunnel } else { Medium::Lan };
+            let to = nodes.find(|node| has_address(*node) && (medium == Medium::Tunnel || is_near(*node)))?;
+            return Some(plain(to, source, medium));
+        }
+        if address.is_ipv6() {
+            let (_, source) = own.iter().find(|(_, net)| net.addr().is_ipv6())?;
+            return Some(plain(nodes.find(|node| has_address(*node))?, *source, Medium::Routed));
+        }
+        let to = nodes.find(|node| self.public(*node) == address)?;
+        let edge = self.cloud(to).edge;
+        let is_open = edge != Edge::Nat && (edge == Edge::Hairpin || !is_near(to));
+        let local = [from, to].map(|node| self.addresses(node)[0].1.addr());
+        is_open.then(|| Route { to, local, remote: [address, self.public(from)], medium: Medium::Routed })
+    }
+
+    /// Whether anybody can know the public address of a host. It is on no NIC, so it must have been
+    /// typed, as that of the first host is, or be seen by a host that it dials over the internet.
+    pub fn can_learn_public(&self, node: NodeId) -> bool {
+        let can_be_dialled = |other| self.route(node, self.public(other)).is_some();
+        node == 0 || (0..self.machines.len()).any(can_be_dialled)
+    }
+
+    /// The best network over which one of two hosts can dial the other.
+    pub fn best_medium(&self, one: NodeId, two: NodeId) -> Option<Medium> {
+        let media = |from, to| {
+            let public = self.can_learn_public(to).then(|| self.public(to));
+            let addresses = self.addresses(to).into_iter().map(|(_, net)| net.addr()).chain(public);
+            let routes = addresses.filter_map(move |address| self.route(from, address));
+            routes.filter(move |route| route.to == to).map(|route| route.medium)
+        };
+        media(one, two).chain(media(two, one)).min()
+    }
+
+    /// The network over which a host reaches a peer that it sees at this address.
+    pub fn medium(&self, node: NodeId, remote: IpAddr) -> Medium {
+        self.route(node, remote).map_or(Medium::Routed, |route| route.medium)
+    }
+
+    /// The pairs of hosts that must have a direct path, each with its network.
+    pub fn direct_pairs(&self) -> Vec<(NodeId, NodeId, Medium)> {
+        let pairs = (0..self.machines.len()).flat_map(|one| (0..one).map(move |two| (one, two)));
+        pairs.filter_map(|(one, two)| Some((one, two, self.best_medium(one, two)?))).collect()
+    }
+}
