@@ -301,6 +301,10 @@ impl World {
                         let takes = self.network.paths.segment(host, to) * 2;
                         self.after(takes, host, move |world| world.dial(host, connection, to, 0));
                     }
+                    // A gateway announces the address that other sites see. No NAT here hairpins TCP.
+                    None if target.address().is_some_and(|to| sites::is_public(to.ip())) => {
+                        self.network.dial(host, connection);
+                    }
                     None => {
                         self.check(Err(format!("host{host} dials {target}, which is not a host of its site")))
                     }

@@ -567,6 +567,8 @@ fn add_that_must_wait_says_try_again_in_bounded_time() -> Result<()> {
 fn the_ipam_plugin_alone_serves_the_reference_bridge() -> Result<()> {
     scenario(|fabric| {
         let (host, runtime) = serving(fabric)?;
+        // The bridge takes its address with the first allocation.
+        host.allocated("first")?;
         let before = Holdings::of(&host)?;
         for version in VERSIONS.into_iter().filter(|version| *version != "1.1.0") {
             let ipam = json!({"type": "weft-ipam", "subnet": "10.40.0.0/16", "gateway": "10.40.0.1"});

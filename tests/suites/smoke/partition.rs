@@ -1,7 +1,7 @@
 //! Both sides of a partition allocate addresses until they run out, and no address is allocated twice.
 //!
 //! ```text
-//!   host1  ╳  host2        range 10.32.0.0/26: 64 addresses, 62 to give
+//!   host1  ╳  host2        range 10.32.0.0/26: 64 addresses, 2 for the bridges, 60 to give
 //! ```
 
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ fn both_sides_of_a_partition_allocate_and_no_address_is_given_twice() -> Result<
                 bail!("{address} was given to {other} and to {id}");
             }
         }
-        ensure!(owner.len() == 62, "only {} of 62 were given out", owner.len());
+        ensure!(owner.len() == 60, "only {} of 60 were given out", owner.len());
         for (asked, given) in sides.iter().enumerate() {
             for (id, address) in given {
                 ensure!(hosts[asked].lookup(id)? == Some(*address), "{id} is no longer {address}");

@@ -189,6 +189,7 @@ impl Cluster<'_> {
                 self.discard(&machine, tenant, is_orderly);
             }
             deadline::until("a host is hidden", CONVERGE, || self.hide(&machine).map(Some))?;
+            self.find_bridge(&machine)?;
         }
         policies(&first)?.keys().try_for_each(|name| self.write_policy(&first, name, None))
     }

@@ -157,6 +157,15 @@ impl Sites {
     }
 }
 
+/// Whether an address is one of [`public`].
+pub(super) fn is_public(address: IpAddr) -> bool {
+    let number = match address {
+        IpAddr::V4(address) => u16::from_be_bytes([address.octets()[2], address.octets()[3]]),
+        IpAddr::V6(address) => address.segments()[7],
+    };
+    public(number, address.is_ipv6()) == address
+}
+
 /// The public address with this number. Those below 1,000 belong to the hosts with the same numbers.
 pub(super) fn public(number: u16, ipv6: bool) -> IpAddr {
     let [high, low] = number.to_be_bytes();
