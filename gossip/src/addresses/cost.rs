@@ -37,6 +37,11 @@ impl Cost {
         Self(kind as u32 + if is_trusted { 0 } else { 100 })
     }
 
+    /// Among equal paths IPv4 wins, because the default MTU leaves no room for VXLAN over IPv6.
+    fn to(self, address: IpAddr) -> Self {
+        Self(self.0 + u32::from(address.is_ipv6()))
+    }
+
     /// Combines the costs of a session's two ends.
     pub(crate) fn of_session(ours: Self, theirs: Self, is_translated: bool) -> Self {
         if ours.min(theirs) == Self::UNRANKED {
@@ -71,7 +76,7 @@ impl LocalNics {
         let local = connected.local.map(|local| local.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
         let nic = link_of(&self.all, local.unwrap_or(remote));
         let kind = kind(nic, remote, nic.is_some_and(|nic| nic.address.contains(&remote)));
-        Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted))
+        Cost::of(kind, nic.is_some_and(|nic| nic.is_trusted)).to(remote)
     }
 
     /// Returns the addresses of a peer with their estimated costs.
@@ -95,7 +100,7 @@ impl LocalNics {
         }
         let is_trusted =
             theirs.is_some_and(|nic| nic.is_trusted) && self.all.iter().any(|nic| nic.is_trusted);
-        Cost::of(kind, is_trusted)
+        Cost::of(kind, is_trusted).to(address)
     }
 
     /// Whether the host has IPv4, but no address at which the internet reaches it.

@@ -74,7 +74,6 @@ fn run(seed: u64) {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "every exemption from a law is counted")]
 fn hosts_that_can_dial_each_other_get_the_best_direct_path() {
     let count = std::env::var("WEFT_SEEDS").map_or(40, |count| count.parse().unwrap());
     (0..count).for_each(run);
