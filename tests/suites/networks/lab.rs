@@ -244,6 +244,15 @@ impl<'a> Lab<'a> {
         self.nodes[&id].wait_reconciled()
     }
 
+    /// A host that forwards before its router starts sends ICMP redirects, which last five minutes.
+    fn expire_redirects(&self) -> Result<()> {
+        for (_, machine) in self.stations.iter().filter(|(party, _)| matches!(party, Party::Machine(_))) {
+            machine.netns.ip("route flush cache")?;
+            machine.netns.ip("-6 route flush cache")?;
+        }
+        Ok(())
+    }
+
     fn reboot(&mut self, id: Id, disruption: Disruption, meanwhile: Meanwhile<'_>) -> Result<()> {
         let former = self.node(id).host.peer_name()?;
         self.underlay.unplug(self.network.host(id))?;
@@ -258,6 +267,7 @@ impl<'a> Lab<'a> {
         }
         self.boot(id)?;
         self.node(id).host.wait_ready()?;
+        self.expire_redirects()?;
         meanwhile(self)?;
         if disruption == Disruption::Reinstall {
             self.administer(&format!("peer remove --force {former}"))?;

@@ -169,6 +169,7 @@ impl Laws {
     fn wait_until_flows_work(&mut self, lab: &Lab<'_>) -> Result<()> {
         let mut missing = self.kept.clone();
         missing.retain(|(flow, server)| !self.expected[flow].forbids(*server));
+        missing.retain(|(flow, _)| self.expected[flow].exemption.is_none());
         for (flow, expectation) in &self.expected {
             let promised = expectation.servers.iter().filter(|(_, verdict)| **verdict == Verdict::Works);
             missing.extend(promised.map(|(server, _)| (*flow, *server)));

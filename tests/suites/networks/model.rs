@@ -89,7 +89,7 @@ impl Model<'_> {
             let passes = |source: &Address| may_leave && self.may_enter(&path, *source, &server);
             let is_chosen = server.is_certain && (!path.may_end_at_owner || self.is_on_the_owner(&server));
             let is_promised = path.is_certain && is_chosen;
-            let exemption = self.exemption(&path, &server).filter(|_| is_promised);
+            let exemption = self.exemption(&path, &server);
             let is_certain = is_promised && exemption.is_none();
             expectation.exemption = expectation.exemption.or(exemption);
             let verdict = match path.sources.iter().filter(|source| passes(source)).count() {
