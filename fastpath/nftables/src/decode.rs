@@ -159,7 +159,7 @@ fn expression(part: &[u8]) -> Expression {
         "hash" => ifindex(data),
         "fib" => address_kind(data),
         "nat" => nat::decode(data),
-        "ct" => ct(data).or_else(|| ct_source(data)),
+        "ct" => ct(data).or_else(|| ct_address(data)),
         "bitwise" => mask(data),
         "cmp" => comparison(data),
         "masq" => masquerade(data),
@@ -268,10 +268,16 @@ fn ct(data: &[u8]) -> Option<Expression> {
     }
 }
 
-fn ct_source(data: &[u8]) -> Option<Expression> {
-    let key = number(data, NFTA_CT_KEY).filter(|key| [NFT_CT_SRC_IP, NFT_CT_SRC_IP6].contains(key))?;
-    let (reply, ipv6) = (attribute(data, NFTA_CT_DIRECTION)? == [1], key == NFT_CT_SRC_IP6);
-    (number(data, NFTA_CT_DREG)? == NFT_REG_1).then_some(Expression::CtSource { reply, ipv6 })
+fn ct_address(data: &[u8]) -> Option<Expression> {
+    let key = number(data, NFTA_CT_KEY)?;
+    let reply = attribute(data, NFTA_CT_DIRECTION)? == [1];
+    let ipv6 = matches!(key, NFT_CT_SRC_IP6 | NFT_CT_DST_IP6);
+    let address = match key {
+        NFT_CT_SRC_IP | NFT_CT_SRC_IP6 => Expression::CtSource { reply, ipv6 },
+        NFT_CT_DST_IP | NFT_CT_DST_IP6 if !reply => Expression::CtOriginalDestination { ipv6 },
+        _ => return None,
+    };
+    (number(data, NFTA_CT_DREG)? == NFT_REG_1).then_some(address)
 }
 
 /// Decodes an `immediate` expression that loads a constant.

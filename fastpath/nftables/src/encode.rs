@@ -338,6 +338,11 @@ fn expression(into: &mut Attributes<'_>, part: &Expression) {
             data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_SRC_IP6 } else { NFT_CT_SRC_IP });
             data.put(NFTA_CT_DIRECTION, &[u8::from(*reply)]);
         }),
+        Expression::CtOriginalDestination { ipv6 } => named(into, "ct", &|data| {
+            data.number(NFTA_CT_DREG, NFT_REG_1);
+            data.number(NFTA_CT_KEY, if *ipv6 { NFT_CT_DST_IP6 } else { NFT_CT_DST_IP });
+            data.put(NFTA_CT_DIRECTION, &[0]);
+        }),
         Expression::Value(value) => named(into, "immediate", &|data| immediate(data, NFT_REG_1, value)),
         Expression::Port(port) => {
             named(into, "immediate", &|data| immediate(data, NFT_REG_3, &port.to_be_bytes()))

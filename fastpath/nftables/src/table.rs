@@ -189,6 +189,11 @@ pub enum Expression {
         /// Whether the address is IPv6.
         ipv6: bool,
     },
+    /// Loads the address to which the client has sent, before any DNAT.
+    CtOriginalDestination {
+        /// Whether the address is IPv6.
+        ipv6: bool,
+    },
     /// Loads a constant (`immediate`).
     Value(Vec<u8>),
     /// Stores the register in a field of the conntrack entry. For labels, it sets bits but never clears them.

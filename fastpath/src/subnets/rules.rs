@@ -36,8 +36,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_nftables::builder::{
-    IpVersion, accept, destination_port, from, goto, inside, is_dnat, is_ethernet, is_not_dnat, is_original,
-    is_protocol, is_reply, is_state, octets, outside, rule, to,
+    IpVersion, accept, destination_port, from, goto, inside, is_dnat, is_ethernet, is_original, is_protocol,
+    is_reply, is_state, octets, outside, rule, to,
 };
 use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, IIFNAME, OIFNAME, TCP_FLAGS};
 use weft_nftables::protocol::TCP;
@@ -200,10 +200,10 @@ impl SubnetRules<'_> {
             branch("through the overlay", BY_ANNOUNCER.is_set(), "back"),
             branch("by a NIC", BY_NIC.is_set(), "underlay"),
         ];
-        // A connection without a label is older than the table. If it can have come through the
-        // overlay, the guard decides.
+        // A connection without a label began before the table, or while it was replaced. If it can
+        // have come through the overlay, the guard decides.
         for network in self.subnets.ranges.iter().chain(self.subnets.own.keys()) {
-            rules.push(accept("of unknown origin", [is_not_dnat(), has_server_in(*network)].concat()));
+            rules.push(accept("of unknown origin", was_opened_to(*network)));
         }
         rules.push(branch("outside the overlay", Vec::new(), "underlay"));
         rules
@@ -433,6 +433,12 @@ fn branch(why: &str, conditions: Vec<Expression>, chain: &str) -> Rule {
 
 fn jump(chain: &str) -> Vec<Expression> {
     vec![Expression::Jump(chain.to_owned())]
+}
+
+/// Matches the packets of a connection whose destination, before DNAT, is in `network`.
+fn was_opened_to(network: IpNet) -> Vec<Expression> {
+    let destination = Expression::CtOriginalDestination { ipv6: network.addr().is_ipv6() };
+    [IpVersion::of(network.addr()).only(), inside(destination, network)].concat()
 }
 
 /// Matches the packets of a connection whose server, after DNAT, is in `network`, and the ICMP errors about them.
