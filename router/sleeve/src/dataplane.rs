@@ -316,6 +316,10 @@ impl Dataplane {
             Command::Endpoints { peer, macs, flooded } => self.switch.set_endpoints(peer, macs, flooded),
             Command::Groups { peer, groups } => self.groups.set(peer, groups),
             Command::Address { peer, address } => self.set_address(peer, address),
+            Command::UnusedAddresses { peer, addresses } => {
+                self.addresses.set_unused(peer, addresses);
+                self.readdress();
+            }
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
             Command::Secrets { noise_key, psk } => self.mac1_check = Mac1Check::new(&noise_key, &psk),

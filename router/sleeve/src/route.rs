@@ -44,6 +44,8 @@ pub struct PeerAddresses {
     current: BTreeMap<PeerName, SocketAddr>,
     /// The address from which the control plane has last moved each peer.
     abandoned: BTreeMap<PeerName, IpAddr>,
+    /// The addresses of each peer that the control plane knows, and has not chosen.
+    unused: BTreeMap<PeerName, Vec<IpAddr>>,
     sources: BTreeMap<PeerName, Source>,
     /// `sources` by the configured and the current address of each peer.
     sources_by_address: BTreeMap<SocketAddr, Source>,
@@ -73,8 +75,8 @@ impl Route {
 impl PeerAddresses {
     /// Creates an empty table for the router `me`.
     pub fn new(me: PeerName) -> Self {
-        let (configured, current, abandoned, sources, sources_by_address) = Default::default();
-        Self { me, configured, current, abandoned, sources, sources_by_address }
+        let (configured, current, abandoned, unused, sources, sources_by_address) = Default::default();
+        Self { me, configured, current, abandoned, unused, sources, sources_by_address }
     }
 
     /// Sets or removes a peer's configured address. Returns whether it changed.
@@ -98,6 +100,19 @@ impl PeerAddresses {
         true
     }
 
+    /// Sets the addresses to which a peer is not followed. If it already was, that is undone.
+    pub fn set_unused(&mut self, peer: PeerName, unused: Vec<IpAddr>) {
+        if self.current.get(&peer).is_some_and(|current| unused.contains(&current.ip())) {
+            self.current.extend(self.configured.get_key_value(&peer));
+            self.index_sources();
+        }
+        if unused.is_empty() {
+            self.unused.remove(&peer);
+        } else {
+            self.unused.insert(peer, unused);
+        }
+    }
+
     /// Whether datagrams for the peer go to this address.
     pub fn is_at(&self, peer: PeerName, address: SocketAddr) -> bool {
         self.current.get(&peer) == Some(&address)
@@ -106,7 +121,8 @@ impl PeerAddresses {
     /// Records that a peer has roamed: its newest authenticated datagram came from `from`.
     pub fn follow(&mut self, peer: PeerName, from: SocketAddr) {
         // Two routers never switch paths at the same instant. Each would follow the other back.
-        if self.abandoned.get(&peer) == Some(&from.ip()) {
+        let is_unused = self.unused.get(&peer).is_some_and(|unused| unused.contains(&from.ip()));
+        if is_unused || self.abandoned.get(&peer) == Some(&from.ip()) {
             return;
         }
         self.current.insert(peer, from);
@@ -161,6 +177,19 @@ impl PeerAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_peer_is_not_followed_to_its_other_nic() {
+        let [me, peer] = [1, 2].map(PeerName::from_u64);
+        let [lan, vpn] = [0, 1].map(|network| SocketAddr::from(([10, 0, network, 1], 6783)));
+        let mut addresses = PeerAddresses::new(me);
+        addresses.configure(peer, Some(lan));
+        addresses.follow(peer, vpn);
+        addresses.set_unused(peer, vec![vpn.ip()]);
+        assert!(addresses.is_at(peer, lan));
+        addresses.follow(peer, vpn);
+        assert!(addresses.is_at(peer, lan));
+    }
 
     #[test]
     fn a_roamed_address_is_kept_until_the_configured_one_changes() {

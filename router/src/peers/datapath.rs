@@ -133,6 +133,10 @@ impl Datapaths {
                 address: peer.profile.sleeve,
             }));
         }
+        if before.unused != peer.profile.unused {
+            let addresses = peer.profile.unused.clone();
+            self.outputs.push_back(DatapathOutput::Data(Command::UnusedAddresses { peer: name, addresses }));
+        }
         if before.downlink != peer.profile.downlink {
             let rate = peer.profile.downlink;
             self.outputs.push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate }));
@@ -155,6 +159,10 @@ impl Datapaths {
             if peer.profile.downlink.is_some() {
                 self.outputs
                     .push_back(DatapathOutput::Data(Command::DownlinkRate { peer: name, rate: None }));
+            }
+            if !peer.profile.unused.is_empty() {
+                let command = Command::UnusedAddresses { peer: name, addresses: Vec::new() };
+                self.outputs.push_back(DatapathOutput::Data(command));
             }
             if peer.profile.sleeve.is_some() {
                 self.outputs.push_back(DatapathOutput::Data(Command::Address { peer: name, address: None }));

@@ -21,6 +21,13 @@ pub enum Command {
         /// The peer's IP address and sleeve port; `None` removes the address.
         address: Option<SocketAddr>,
     },
+    /// Sets the addresses of a peer that its session does not use. The peer is not followed there.
+    UnusedAddresses {
+        /// The peer.
+        peer: PeerName,
+        /// Replaces the previous list.
+        addresses: Vec<IpAddr>,
+    },
     /// Sends a handshake message produced by [`crate::handshake::Handshakes`].
     Handshake {
         /// The destination.

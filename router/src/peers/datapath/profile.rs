@@ -28,6 +28,8 @@ pub struct Profile {
     pub source: Option<IpAddr>,
     /// The destination of sleeve datagrams; `None` if there is no direct path.
     pub sleeve: Option<SocketAddr>,
+    /// The other addresses of a peer of this site, while a session has chosen `address`.
+    pub unused: Vec<IpAddr>,
     /// Whether the peer is in another site.
     pub other_site: bool,
     /// The rate to which this gateway paces what it sends to a gateway of another site.
@@ -103,7 +105,10 @@ impl Profiles {
         let confirmed = address.is_some_and(|address| advertised.contains(&address));
         let our_source = self.route_sources.get(&record.name).copied();
         let rates = record.entries.get::<LinkRates>(&()).readable().filter(|_| other_site && self.gateway);
+        let mut unused = Vec::from_iter(record.contacts().iter().map(SocketAddr::ip));
+        unused.retain(|listed| !other_site && in_session.is_some_and(|used| used != *listed));
         Some(Profile {
+            unused,
             address,
             sleeve,
             other_site,

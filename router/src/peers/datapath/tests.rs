@@ -66,6 +66,7 @@ impl Scene {
             other_cluster: false,
             confirmed: true,
             downlink: None,
+            unused: Vec::new(),
             source: None,
             our_source: None,
             our_address: Some(address(1)),
@@ -192,7 +193,7 @@ fn native_routing_requires_one_subnet_and_both_ends() {
     let mut scene = neighbours();
     let near = scene.datapaths.peer(PEER).unwrap().profile().clone();
     let far = Profile { address: Some(IpAddr::from([198, 51, 100, 2])), ..near.clone() };
-    let unwilling = Profile { offer: Some(offer()), ..near };
+    let unwilling = Profile { offer: Some(offer()), ..near.clone() };
     for (profile, words) in [(far, "in another subnet"), (unwilling, "--native-routing is not set there")] {
         scene.datapaths.set_peer(PEER, profile, scene.now);
         scene.pass(Duration::from_secs(1));

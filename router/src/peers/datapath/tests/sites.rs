@@ -81,6 +81,7 @@ impl Sites {
                 other_site: site(one) != site(two),
                 confirmed: true,
                 downlink: None,
+                unused: Vec::new(),
                 source: None,
                 our_source: None,
                 our_address: None,
