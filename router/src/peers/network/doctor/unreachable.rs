@@ -117,9 +117,19 @@ fn unanswered(network: &Network) -> impl Iterator<Item = ConnectionView> {
     let reachable: Vec<&Record> = mesh.records().filter(|record| mesh.reaches(record.name)).collect();
     // An address is no problem while its host is reachable by another path.
     let is_spare = move |dial: &ConnectionView| {
-        meant_peer(network, dial, &reachable).is_some() && refused(network, "", &[dial]).is_none()
+        let record = meant_peer(network, dial, &reachable).and_then(|peer| mesh.record(peer));
+        record.is_some_and(|record| has_port_of(record, dial)) && refused(network, "", &[dial]).is_none()
     };
     mesh.connections().filter(move |dial| dial.session.is_none() && is_unanswered(dial) && !is_spare(dial))
+}
+
+/// Another port at a peer's address may be forwarded to another host.
+fn has_port_of(record: &Record, dial: &ConnectionView) -> bool {
+    let Ok(target) = dial.address.parse::<Target>() else { return false };
+    match dial.transport {
+        TransportKind::Quic => record.gateway == Some(target.port()),
+        TransportKind::Tcp => record.contacts().iter().any(|contact| contact.port() == target.port()),
+    }
 }
 
 /// Finds the peer at a target that has not answered since the start.
