@@ -513,6 +513,7 @@ impl Containers {
     /// Returns the error for an address that is leased to `id`, with the name that users recognise.
     pub(crate) fn in_use(&self, address: Ipv4Addr, id: String) -> ApiError {
         let user = self.iter().find(|user| user.key.allocation_id() == id && !user.netns.is_empty());
+        let id = if id == host::EXPOSE_ID { "the bridge".to_owned() } else { id };
         let name = user.map_or(id, |user| user.shown(&self.settings).display_name());
         ApiError::failed(weft_ipam::IpamError::InUseHere(address, name).to_string())
     }
