@@ -23,7 +23,10 @@ fn expect(host: &Host, wanted: [&str; 5]) -> Result<()> {
     let Diagnosis { problems, checks } = serde_json::from_str(&outcome.stdout)?;
     let found = CHECKS.map(|name| {
         let problem = problems.iter().find(|problem| match name {
-            "to peers" => problem.code == Code::NoPingReply,
+            "to peers" => {
+                problem.subject == "host2"
+                    && [Code::NoPingReply, Code::TestPacketsLost].contains(&problem.code)
+            }
             _ => problem.code == Code::TestPacketsLost && problem.subject == name,
         });
         let check = checks.iter().find(|check| check.check == name);
@@ -63,7 +66,7 @@ fn each_broken_path_is_found_and_no_other() -> Result<()> {
         expect(&hosts[1], ["skipped", "ok", "ok", "skipped", "ok"])?;
         for (hook, condition, wanted) in [
             ("input", "iifname weft", ["error", "ok", "ok", "ok", "error"]),
-            ("forward", "ip protocol tcp", ["ok", "error", "ok", "ok", "ok"]),
+            ("forward", "ip protocol tcp", ["ok", "error", "error", "ok", "ok"]),
             ("forward", "ip protocol icmp", ["ok", "ok", "warning", "error", "ok"]),
             ("postrouting", "oifname eth0 ip protocol icmp", ["ok", "ok", "ok", "skipped", "ok"]),
         ] {

@@ -90,7 +90,8 @@ fn recovery_takes_no_name_from_a_strangers_record() -> Result<()> {
         stranger
             .wait_status("it has adopted the copy", LIMIT, |status| status["attachments"][0].is_object())?;
         stranger.attach_with(&mut copy, &["--id", "web", "--name", "renamed"])?;
-        stranger.attach_with(&mut fabric.container("marker")?, &["--name", "marker"])?;
+        let mut marker = fabric.container("marker")?;
+        stranger.attach_with(&mut marker, &["--name", "marker"])?;
         shell(stranger, HEAL)?;
         wait_known(witness, "marker")?;
         stranger.kill()?;

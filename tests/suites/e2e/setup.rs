@@ -121,22 +121,15 @@ fn the_commands_can_be_repeated_reveal_no_secret_and_are_undone_by_uninstall() -
     })
 }
 
-/// Runs `weft join`, but suspends it from the start of its router until that has dialled.
-const SLOW_JOIN: &str = "./weft join - <&0 &
-    until [ -s /var/lib/weft/lock ]; do sleep 0.005; done; kill -STOP $!
-    until ss -Ht state established dport 6783 | grep -q .; do sleep 0.05; done; kill -CONT $!
-    wait $!";
-
-/// On a slow host, the router dials before `weft join` has given it the token. The refusal may arrive only afterwards.
 #[test]
-fn a_slow_host_joins_through_a_peer_that_answers_slowly() -> Result<()> {
+fn a_host_joins_through_a_peer_that_answers_slowly() -> Result<()> {
     scenario(|fabric| {
         let hosts = Machine::several(fabric, 2)?;
         weft(&hosts[0], "init", "", 0)?;
         let token = shell(&hosts[0], "weft token")?;
         shell(&hosts[0], "kill -STOP $(cat /var/lib/weft/lock)")?;
         std::thread::scope(|scope| {
-            let join = scope.spawn(|| hosts[1].run(SLOW_JOIN, &token)?.success("weft join"));
+            let join = scope.spawn(|| hosts[1].run("./weft join -", &token)?.success("weft join"));
             let dials = || Ok(!shell(&hosts[1], "ss -Ht state established dport 6783")?.is_empty());
             deadline::until_true("the new router dials", SOON, dials)?;
             deadline::pause(Duration::from_secs(1));

@@ -144,7 +144,10 @@ impl Cluster<'_> {
             Check::Policies => self.check_policies(),
             Check::Kept => self.members().try_for_each(|machine| check_kept(&machine)),
             Check::Leak => self.check_leak(),
-            Check::Kernel => self.members().try_for_each(|machine| self.check_kernel(&machine)),
+            Check::Kernel => {
+                self.members().try_for_each(|machine| self.find_bridge(&machine))?;
+                self.members().try_for_each(|machine| self.check_kernel(&machine))
+            }
         };
         result.with_context(|| format!("the check {check:?} fails"))
     }
@@ -189,7 +192,6 @@ impl Cluster<'_> {
                 self.discard(&machine, tenant, is_orderly);
             }
             deadline::until("a host is hidden", CONVERGE, || self.hide(&machine).map(Some))?;
-            self.find_bridge(&machine)?;
         }
         policies(&first)?.keys().try_for_each(|name| self.write_policy(&first, name, None))
     }

@@ -21,13 +21,13 @@ const WEST: &str = "10.99.1.0/24";
 
 /// Counts the packets that reach the internet from the east with a destination in the west's LAN.
 pub(super) fn watch_leaks(fabric: &Fabric) -> Result<impl Fn() -> Result<bool>> {
-    let rule = format!(
-        "iifname seg0 ip daddr {WEST} fib daddr type != local th dport != 6783 th sport != 6783 counter"
-    );
+    let rule = format!("iifname seg0 ip daddr {WEST} fib daddr type != local counter");
+    // In one rule, nft 1.0.6 would merge two `!=` on the ports into a single comparison.
+    let mesh = "th dport 6783 accept; th sport 6783 accept";
     kernel::nft(
         fabric.netns(),
         &format!(
-            "table ip tap {{ chain tap {{ type filter hook forward priority -300; oifname internet {rule}; }}; }}\n"
+            "table ip tap {{ chain tap {{ type filter hook forward priority -300; {mesh}; oifname internet {rule}; }}; }}\n"
         ),
     )?;
     Ok(|| Ok(!kernel::nft(fabric.netns(), "list table ip tap\n")?.contains("packets 0")))
