@@ -30,6 +30,7 @@ use crate::error::{ConnectionError, Refusal};
 use crate::event::{Connected, ConnectionId, Input, Output};
 use crate::hello::Introduction;
 use crate::liveness::{Liveness, VERIFY_TIMEOUT, Verdict};
+use crate::membership::SignedDecision;
 use crate::mesh::Counters;
 use crate::peer::{BootId, PeerName};
 use crate::session::{Received, Session};
@@ -63,6 +64,8 @@ pub(crate) enum Event {
     Opened(SessionHandle, Option<SocketAddr>),
     /// A peer says that it sees this router at this address.
     Observed(PeerName, IpAddr),
+    /// A refusal has come with this decision, whose signature is not checked yet.
+    Revocation(Box<SignedDecision>),
     /// The first session with this peer has been established.
     Gained(PeerName),
     /// The last session with an established peer has ended.

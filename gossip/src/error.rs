@@ -67,9 +67,9 @@ pub enum Refusal {
     /// This router has neither the secret, nor an authorization, nor a ticket.
     #[error("the router {0} is not a member of the cluster")]
     NotAuthorized(PeerName),
-    /// An admin has locked this router out.
+    /// An admin has locked this router out. The bytes are the signed decision, or empty.
     #[error("the router {0} was removed from the cluster")]
-    Revoked(PeerName),
+    Revoked(PeerName, Vec<u8>),
     /// The router's token does not admit it.
     #[error("{0}")]
     Token(TokenRefusal),

@@ -217,7 +217,8 @@ impl Membership {
         now: Instant,
     ) -> Result<Admission, Refusal> {
         if ledger.is_revoked(router) {
-            return Err(Refusal::Revoked(PeerName::of_key(router)));
+            let proof = ledger.revocation(router).to_wire().unwrap_or_default();
+            return Err(Refusal::Revoked(PeerName::of_key(router), proof));
         }
         if credentials.secrets().any(|ca| *ca == ledger.ca) {
             return Ok(Admission::Admin);

@@ -217,6 +217,7 @@ impl Mesh {
                 Event::Introduced(connection, who) => self.introduced(connection, *who, now),
                 Event::Opened(session, local) => self.opened(session, local, now),
                 Event::Observed(peer, address) => self.observed(peer, address, now),
+                Event::Revocation(decision) => self.take_decisions(&[*decision], false),
                 Event::NeedsResync(session) => self.resync(session, now),
                 Event::Gained(peer) => self.session_began(peer, now),
                 Event::Lost(peer) => self.session_ended(peer, now),

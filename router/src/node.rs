@@ -223,6 +223,16 @@ impl Node {
     fn attempt(&mut self, call: Call, now: Instant) {
         let Self { peers, local, updates, observed, durability, .. } = self;
         let result = match &call.request {
+            // Its heir gives out the same addresses.
+            Request::Attach(_)
+            | Request::CniAdd(_)
+            | Request::CniLease(_)
+            | Request::IpamAllocate { .. }
+            | Request::IpamClaim { .. }
+                if peers.network.mesh.is_locked_out() =>
+            {
+                Err(ApiError::failed("this host was removed from the cluster; see `weft status`").into())
+            }
             Request::Attach(asked) => {
                 self.begin_attach(&call, AttachRequest::container(asked, &self.local.settings), now)
             }

@@ -28,6 +28,7 @@ use crate::api::Call;
 use crate::config::Settings;
 use addresses::Addresses;
 use datapath::Size;
+pub(crate) use departures::Removal;
 use entries::{RemoveAfter, Software};
 pub use launch::Launch;
 use network::joining::Joining;
@@ -179,7 +180,7 @@ impl Peers {
 
     /// Finds a router, which may be this one, by name or nickname.
     pub(crate) fn resolve(&self, name: &str) -> Result<PeerName, ApiError> {
-        naming::resolve(&self.network.mesh, name, &[])
+        naming::resolve(&self.network.mesh, name)
     }
 
     /// Starts a ping of a peer, given by name or nickname, over its current datapath. Returns the request to send.

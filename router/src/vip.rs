@@ -99,6 +99,7 @@ pub(crate) struct VipController {
     failure: Option<String>,
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
     has_policies: bool,
+    is_locked_out: bool,
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
     /// The owner of each VIP, as it was last logged.
     logged_owners: BTreeMap<IpAddr, PeerName>,
@@ -121,6 +122,7 @@ impl VipController {
             nics: None,
             failure: None,
             has_policies: false,
+            is_locked_out: false,
             electors: BTreeMap::new(),
             logged_owners: BTreeMap::new(),
             listeners: BTreeSet::new(),
@@ -230,6 +232,8 @@ impl VipController {
     /// Processes pending changes and expired timers. Returns whether anything has changed.
     pub(crate) fn advance(&mut self, containers: &Containers, mesh: &mut Mesh, now: Instant) -> bool {
         self.outdated.everything |= self.inquiries.extract_if(.., |_, until| *until <= now).count() > 0;
+        self.outdated.everything |= self.is_locked_out != mesh.is_locked_out();
+        self.is_locked_out = mesh.is_locked_out();
         let is_everything = std::mem::take(&mut self.outdated.everything);
         let mut elections = std::mem::take(&mut self.outdated.elections);
         if is_everything {
@@ -336,6 +340,8 @@ impl VipController {
         }
         let reason = if address == net.network() || address.is_ipv4() && address == net.broadcast() {
             format!("it is the network or broadcast address of {}", net.trunc())
+        } else if self.is_locked_out {
+            "the host was removed from the cluster".to_owned()
         } else if !nic.has_carrier {
             format!("{name} has no link")
         } else if address.is_ipv6() && self.settings.ipv6.is_none() {

@@ -354,7 +354,9 @@ impl Shell {
                 let _ = self.router.call(Request::CniInstalled).await;
             }
             Action::RemoveByForce(name) => {
-                self.router.call(Request::PeerRemove { name: name.clone(), force: true }).await?;
+                self.router
+                    .call(Request::PeerRemove { name: name.clone(), force: true, may_return: true })
+                    .await?;
                 tracing::info!(
                     "removed {name} without a majority: its node was deleted, and all others answer"
                 );

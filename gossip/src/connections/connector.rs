@@ -21,6 +21,7 @@ use crate::hello::{Introduction, PathView};
 use crate::identity::{Entropy, Psk};
 use crate::peer::PeerName;
 use crate::record::Record;
+use crate::schema::Schema;
 use crate::session::{Received, Role, Session, SessionConfig, SessionError};
 use crate::target::Target;
 use crate::timers::Timers;
@@ -341,6 +342,11 @@ impl Connector {
         out.counters.clones += u64::from(refusal.is_of_clone());
         if matches!(refusal, Refusal::OtherCluster(..) | Refusal::OtherSite(..)) {
             self.refusals.insert(remote.ip(), refusal.clone(), now);
+        }
+        if let Refusal::Revoked(_, proof) = refusal
+            && let Ok(decision) = Schema::from_wire(proof.clone())
+        {
+            out.events.push_back(Event::Revocation(Box::new(decision)));
         }
         if *refusal != Refusal::Ourselves {
             self.report(remote, refusal.error(), out, now);

@@ -69,7 +69,7 @@ impl Schema for Refusal {
                 two: Some(two.to_wire()),
             })),
             Self::NotAuthorized(name) => Some(wire::Reason::NotAuthorized(name.to_wire())),
-            Self::Revoked(name) => Some(wire::Reason::Revoked(name.to_wire())),
+            Self::Revoked(name, _) => Some(wire::Reason::Revoked(name.to_wire())),
             Self::Token(TokenRefusal::Expired { seconds }) => Some(wire::Reason::TokenExpired(*seconds)),
             Self::Token(TokenRefusal::NotYetValid { seconds }) => {
                 Some(wire::Reason::TokenNotYetValid(*seconds))
@@ -78,7 +78,8 @@ impl Schema for Refusal {
             Self::Token(TokenRefusal::Revoked) => Some(wire::Reason::TokenRevoked(())),
             Self::Unknown(_) => None,
         };
-        Self::Wire { text: self.to_string(), reason }
+        let proof = if let Self::Revoked(_, proof) = self { proof.clone() } else { Vec::new() };
+        Self::Wire { text: self.to_string(), reason, proof }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -90,7 +91,7 @@ impl Schema for Refusal {
                 Self::OtherCluster(required(parties.one)?, required(parties.two)?)
             }
             Some(wire::Reason::NotAuthorized(name)) => Self::NotAuthorized(Schema::from_wire(name)?),
-            Some(wire::Reason::Revoked(name)) => Self::Revoked(Schema::from_wire(name)?),
+            Some(wire::Reason::Revoked(name)) => Self::Revoked(Schema::from_wire(name)?, wire.proof),
             Some(wire::Reason::TokenExpired(seconds)) => Self::Token(TokenRefusal::Expired { seconds }),
             Some(wire::Reason::TokenNotYetValid(seconds)) => {
                 Self::Token(TokenRefusal::NotYetValid { seconds })

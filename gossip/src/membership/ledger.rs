@@ -242,6 +242,13 @@ impl Ledger {
         self.revoked.contains_key(host)
     }
 
+    /// Returns the decision that has locked a host out.
+    pub(crate) fn revocation(&self, key: &PublicKey) -> Option<SignedDecision> {
+        let is_it = |decision: &Decision| matches!(decision, Decision::Revoked { host, .. } if host == key);
+        let (decision, signature) = self.decisions.iter().find(|(decision, _)| is_it(decision))?;
+        Some(SignedDecision { ca: self.ca, decision: decision.clone(), signature: *signature })
+    }
+
     pub(crate) fn revoked(&self) -> impl Iterator<Item = &PublicKey> {
         self.revoked.keys()
     }
@@ -276,12 +283,13 @@ impl Ledger {
             .then(|| Decision::Closed { token, hosts: hosts.collect() })
     }
 
-    /// Returns the decisions that lock a host out, and close the `tokens` that it has had.
-    pub(crate) fn lockout(&self, host: &PublicKey, tokens: &[TokenId]) -> Vec<Decision> {
+    /// Returns the decisions that lock a host out. Of the `tokens` that it has had, the reusable ones stay
+    /// open, because a fleet depends on them.
+    pub(crate) fn lockout(&self, host: &PublicKey, tokens: &[TokenTerms]) -> Vec<Decision> {
         let number = self.last_revocation().saturating_add(1);
         let mut decisions = Vec::new();
-        for token in tokens.iter().copied() {
-            decisions.extend(self.closure(token, Some(host)));
+        for &TokenTerms { id: token, is_reusable, .. } in tokens {
+            decisions.extend(self.closure(token, Some(host)).filter(|_| !is_reusable));
             decisions.push(Decision::Revoked { token, host: *host, number });
         }
         decisions
@@ -291,21 +299,34 @@ impl Ledger {
         self.revoked.values().copied().max().unwrap_or(0)
     }
 
-    /// Returns the decisions that replace old revocations, and the unused tokens that expired before `unused_before`.
-    pub(crate) fn compaction(&self, unused_before: u64) -> Vec<Decision> {
+    /// Returns the decisions that replace old revocations, and the unused tokens that expired before
+    /// `expired_before`. When room is short, the hosts that are gone lose their authorizations too.
+    ///
+    /// The hosts of an open token stay, because a closure is the only decision that drops any.
+    pub(crate) fn compaction(
+        &self,
+        expired_before: u64,
+        is_gone: impl Fn(&PublicKey) -> bool,
+    ) -> Vec<Decision> {
         // Whole steps, because each one rewrites the lists of the reusable tokens.
         let horizon = (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
-        let is_old = |host: &PublicKey| self.revoked.get(host).is_some_and(|number| *number <= horizon);
+        let is_old = |host: &PublicKey| match self.revoked.get(host) {
+            Some(number) => *number <= horizon,
+            None => self.size > SIZE_LIMIT / 2 && is_gone(host),
+        };
+        let has_ended = |state: &TokenState| {
+            state.is_closed() || state.terms.is_some_and(|terms| terms.expires < expired_before)
+        };
         let mut decisions = Vec::new();
         let mut spent = self.spent.clone();
         let mut unused = Vec::from_iter(
             self.tokens().filter(|(_, state)| state.known().next().is_none()).map(|(terms, _)| terms),
         );
         unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
-        let outdated = unused.iter().skip(KEPT_UNUSED).filter(|terms| terms.expires < unused_before);
+        let outdated = unused.iter().skip(KEPT_UNUSED).filter(|terms| terms.expires < expired_before);
         spent.extend(outdated.map(|terms| (terms.id, terms.id.serial)));
         for (token, state) in
-            self.tokens.iter().filter(|(_, state)| state.is_closed() && state.known().any(is_old))
+            self.tokens.iter().filter(|(_, state)| has_ended(state) && state.known().any(is_old))
         {
             let hosts: BTreeSet<_> =
                 state.known().filter(|host| state.admits(host).is_ok() && !is_old(host)).copied().collect();

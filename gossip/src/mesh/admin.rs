@@ -171,7 +171,7 @@ impl Mesh {
             .then(|| Decision::Authorized { terms, host, nickname: record.nickname.clone() })
     }
 
-    /// Locks a member out for good, closes its tokens, and makes this router its heir. Returns those tokens.
+    /// Locks a member out for good, and makes this router its heir. Returns the tokens that it has had.
     ///
     /// # Errors
     /// The router cannot decide now.
@@ -184,14 +184,14 @@ impl Mesh {
         };
         let mut tokens = Vec::new();
         for ledger in self.membership.ledgers() {
-            tokens.extend(ledger.tokens_of(&host));
-            tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()).map(|terms| terms.id));
+            tokens.extend(ledger.tokens_of(&host).filter_map(|id| ledger.token(id)?.terms));
+            tokens.extend(credentials.ticket(&ledger.ca, self.cluster_id()));
         }
         self.write_tombstone(peer, now);
         self.decide(|_, ledger| ledger.lockout(&host, &tokens));
         self.compact(now);
         self.advance(now);
-        Ok(tokens)
+        Ok(tokens.iter().map(|terms| terms.id).collect())
     }
 
     fn authorized_key(&self, peer: PeerName) -> Option<PublicKey> {
@@ -203,7 +203,11 @@ impl Mesh {
         // An admin that is away may have authorized a host with a token that looks unused here.
         let knows_all = self.records().all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
         let clock = if knows_all { self.unix_time(now).as_secs() } else { 0 };
-        self.decide(|_, ledger| ledger.compaction(clock.saturating_sub(UNUSED_LIFETIME)));
+        self.decide(|mesh, ledger| {
+            let is_gone =
+                |host: &PublicKey| knows_all && mesh.directory.last_record(PeerName::of_key(host)).is_none();
+            ledger.compaction(clock.saturating_sub(UNUSED_LIFETIME), is_gone)
+        });
     }
 
     /// The tokens that the cluster knows, oldest first.
@@ -228,6 +232,11 @@ impl Mesh {
         views.sort_by_key(|view| (view.terms.issued, view.terms.id));
         views.dedup_by_key(|view| view.terms.id);
         views
+    }
+
+    /// Whether this router has an admin's signature on its own removal.
+    pub fn is_locked_out(&self) -> bool {
+        self.membership.current().is_revoked(&self.own.record.signing_key)
     }
 
     fn is_revoked(&self, key: &PublicKey) -> bool {

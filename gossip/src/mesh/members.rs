@@ -66,6 +66,15 @@ impl Mesh {
         credentials.is_some_and(|all| all.secrets().any(|ca| self.membership.ledger(ca).is_some()))
     }
 
+    /// Whether a router shows credentials only for other keys than the current one. An authorization
+    /// proves only that it has once had that key.
+    pub fn lacks_current_key(&self, record: &Record) -> bool {
+        let credentials = Credentials::of(record);
+        let ca = &self.membership.current().ca;
+        let has_secret = credentials.secrets().any(|secret| secret == ca);
+        !credentials.is_empty() && !has_secret && credentials.ticket(ca, self.cluster_id()).is_none()
+    }
+
     /// The last records of the suspended routers.
     pub fn suspended(&self) -> impl Iterator<Item = &Record> {
         self.directory.suspended.values().map(|signed| &signed.record)
@@ -85,13 +94,16 @@ impl Mesh {
         let ledger =
             self.membership.ledger(&token.ca()).filter(|_| is_ours).ok_or(Refusal::NotAuthorized(self.me))?;
         if ledger.is_revoked(&key) {
-            return Err(Refusal::Revoked(self.me));
+            return Err(Refusal::Revoked(self.me, Vec::new()));
         }
         let is_needed = needs_ticket(ledger, &key, &token.terms());
         match self.membership.check_ticket(ledger, &key, &token.terms(), now) {
             Err(refusal) if is_needed => return Err(Refusal::Token(refusal)),
             // A router without a session cannot know that its first token was closed to it.
-            Ok(()) if (is_needed || self.is_alone()) && !self.membership.tickets().contains(&ticket) => {
+            Ok(())
+                if (is_needed || self.is_alone() || self.lacks_current_key(&self.own.record))
+                    && !self.membership.tickets().contains(&ticket) =>
+            {
                 self.join_cluster(cluster, now);
                 self.membership.set_ticket(ticket);
                 self.publish_credentials(now);
@@ -237,7 +249,7 @@ impl Mesh {
             }
             match verdict {
                 Ok(_) => self.restore(peer, now),
-                Err(Refusal::Revoked(_)) => {
+                Err(Refusal::Revoked(..)) => {
                     tracing::debug!(%peer, "peer revoked");
                     let last_known = self.last_known(peer);
                     self.directory.forget(peer);

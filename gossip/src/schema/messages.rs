@@ -46,6 +46,9 @@ pub struct SessionRefusal {
     pub text: String,
     #[prost(oneof = "Reason", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub reason: Option<Reason>,
+    /// With `Revoked`: the decision in its frozen encoding.
+    #[prost(bytes, tag = "13")]
+    pub proof: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Oneof)]

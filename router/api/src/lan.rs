@@ -21,6 +21,9 @@ pub struct Published {
     pub is_local: bool,
     /// The nickname of the host that currently owns the VIP.
     pub host: Option<String>,
+    /// The peer name of that host. Nicknames need not be unique.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
     /// The number of containers that can serve; `None` for a Kubernetes service, whose pods kube-proxy chooses.
     #[serde(default)]
     pub serving: Option<usize>,
@@ -49,6 +52,9 @@ pub struct Egress {
     pub address: IpAddr,
     /// The nickname of the host that currently owns the VIP.
     pub host: Option<String>,
+    /// The peer name of that host. Nicknames need not be unique.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer: Option<String>,
 }
 
 /// A route to a subnet of machines without a router.

@@ -49,6 +49,9 @@ pub enum Request {
         name: String,
         /// Whether to remove the peer without a majority, and even while it is reachable.
         force: bool,
+        /// Whether only to reclaim its addresses, because the operator has not named it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        may_return: bool,
     },
     /// Remove each listed peer that a majority of all routers has lost, and inherit its addresses. Meant for
     /// controllers that know which hosts are permanently gone. Answered with `Response::Done`, one line per removed

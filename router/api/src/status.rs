@@ -99,6 +99,9 @@ pub struct ContainerDrops {
 pub struct BadLink {
     /// The nickname of the gateway in this site.
     pub from: String,
+    /// Its peer name.
+    #[serde(default)]
+    pub from_peer: String,
     /// The nickname of the gateway in the other site.
     pub to: String,
     /// The other site.

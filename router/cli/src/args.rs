@@ -317,7 +317,7 @@ pub(super) struct PeerRemove {
     /// Peer name or nickname
     #[arg(value_name = "NAME", required_unless_present = "unreachable")]
     pub names: Vec<Nickname>,
-    /// Remove all unreachable peers of this site, and lock out the members that have left
+    /// Reclaim the addresses of all unreachable peers of this site; they can come back
     #[arg(long, conflicts_with = "names")]
     pub unreachable: bool,
     /// Remove without a majority, and even a host that runs

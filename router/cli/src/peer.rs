@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use weft_api::{
-    ApiError, Code, Connection, ConnectionState, DialError, ErrorCode, Request, Response, Role, Status,
+    ApiError, Code, Connection, ConnectionState, DialError, ErrorCode, Request, Response, Status,
 };
-use weft_gossip::{Target, is_majority};
+use weft_gossip::Target;
 
 use super::{
     Context,
@@ -140,8 +140,9 @@ pub(super) fn forget(context: &mut Context<'_>, arguments: &PeerForget) -> Resul
 pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Result<ExitCode, CliError> {
     let key_file = arguments.signing.read()?;
     let mut names: Vec<String> = arguments.names.iter().map(ToString::to_string).collect();
+    let named = names.len();
     if arguments.unreachable {
-        names.extend(unreachable(context, arguments)?);
+        names.extend(unreachable(context)?);
     }
     if names.is_empty() {
         return Err(ApiError::failed("no peer was removed: all peers of this site are reachable").into());
@@ -149,8 +150,12 @@ pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Resul
     let mut lines = Vec::new();
     let mut removed = Vec::new();
     // A later failure must not hide which hosts are locked out already.
-    let result = names.into_iter().try_for_each(|name| {
-        let request = key_file.wrap(Request::PeerRemove { name, force: arguments.force });
+    let result = names.into_iter().enumerate().try_for_each(|(position, name)| {
+        let request = key_file.wrap(Request::PeerRemove {
+            name,
+            force: arguments.force,
+            may_return: position >= named,
+        });
         let Response::Removed { peer, messages } = context.call(&request)? else {
             return Err(CliError::Unexpected);
         };
@@ -166,27 +171,10 @@ pub(super) fn remove(context: &mut Context<'_>, arguments: &PeerRemove) -> Resul
     result.map(|()| ExitCode::Done)
 }
 
-/// Returns the unreachable peers of this site, and the hosts without a record that own addresses or could come back.
-fn unreachable(context: &Context<'_>, arguments: &PeerRemove) -> Result<BTreeSet<String>, CliError> {
+/// Returns the unreachable peers of this site, and the hosts without a record that own addresses.
+fn unreachable(context: &Context<'_>) -> Result<BTreeSet<String>, CliError> {
     let Status { peer: me, peers, ipam, problems, .. } = status(context)?;
-    let reachable = 1 + peers.iter().filter(|peer| peer.reachable).count();
-    // A lockout needs no vote, so an admin that is cut off could lock out its whole cluster.
-    if !arguments.force && !is_majority(reachable, 1 + peers.len()) {
-        return Err(CliError::Api(ApiError::not_now(format!(
-            "no peer was removed: this router reaches only {reachable} of {} routers, itself included, which is no \
-             majority. If the hosts are gone for good, use --force on one host only",
-            1 + peers.len()
-        ))));
-    }
     let mut names: BTreeSet<String> = ipam.owners.into_iter().map(|owner| owner.peer).collect();
-    if me.role == Role::Admin || arguments.signing.key_file.is_some() {
-        let (of_admins, of_members): (Vec<_>, Vec<_>) =
-            tokens(context)?.into_iter().partition(|token| token.role == Role::Admin);
-        let admins: BTreeSet<_> =
-            of_admins.iter().flat_map(|token| &token.hosts).map(|host| &host.name).collect();
-        let members = of_members.into_iter().flat_map(|token| token.hosts).map(|host| host.name);
-        names.extend(members.filter(|name| !admins.contains(name)));
-    }
     names.retain(|name| *name != me.name && peers.iter().all(|peer| peer.name != *name));
     // A suspended host may be running, in any site.
     for problem in

@@ -103,6 +103,11 @@ impl Host {
         self.path == Path::new(config_file::DEFAULT_PATH)
     }
 
+    /// Whether the settings of the router are known, from the config file or from the running router.
+    fn is_configured(&self) -> bool {
+        self.secret.is_some() || self.setting("secret-file").or(self.setting("cluster-id")).is_some()
+    }
+
     fn directory(&self) -> &Path {
         self.path.parent().unwrap_or(&self.path)
     }
@@ -246,7 +251,7 @@ pub(super) fn run(
         }
         host = running;
     }
-    let history = history(context, &host, &router.state_dir)?;
+    let history = history(context, &host, &router.state_dir, token.is_some())?;
     let plan = Plan::new(&host, &history, token.as_ref(), Settings::given(arguments)?)?;
     host.save_flags(&mut installed)?;
     let host = &host;
@@ -342,16 +347,18 @@ fn print_json(context: &mut Context<'_>, is_changed: bool, messages: &[String]) 
 }
 
 /// Finds out what the router of this host has done so far. `state_dir` is that of the command line.
-fn history(context: &Context<'_>, host: &Host, state_dir: &Path) -> anyhow::Result<History> {
+fn history(context: &Context<'_>, host: &Host, state_dir: &Path, has_token: bool) -> anyhow::Result<History> {
     let dir = host.setting("state-dir").map_or(state_dir, Path::new);
     if store::inspect(dir)? == Condition::Empty {
         return Ok(History { state: None, is_connected: false });
     }
     ensure!(
         service::is_listening(&context.socket)
-            || host.setting("secret-file").or(host.setting("cluster-id")).is_some(),
+            || host.is_configured()
+            || has_token && host.secret_file().exists(),
         "{} holds the state of a router whose settings are unknown; start that router and repeat this with its \
-         --socket, or discard the state with `weft reset --force`",
+         --socket; if only its config file is lost, run `weft join` with a new token and its former flags; or discard \
+         the state with `weft reset --force`",
         dir.display()
     );
     // The router itself reports a state that it cannot read.

@@ -24,6 +24,7 @@ use crate::containers::arguments::{assignable, optional, with_length_of};
 use crate::containers::attachments::{Attachment, LinkKey};
 use crate::containers::names;
 use crate::peers::Peers;
+use crate::peers::Removal;
 use crate::policy::Lagging;
 use crate::reconcile::{Inspection, Pending, UpdateTracker};
 use crate::status::counters::{Document, Observations};
@@ -84,7 +85,7 @@ impl Calls<'_> {
             Request::Ping { peer, .. } => Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into())),
             Request::PeerAdd { peers, replace } => self.add_targets(peers, *replace),
             Request::PeerForget { peers } => self.forget_targets(peers),
-            Request::PeerRemove { name, force } => self.decide(|peers, now| peers.remove(name, *force, now)),
+            Request::PeerRemove { name, force, may_return } => self.remove_peer(name, *force, *may_return),
             Request::PeerRemoveLost { names } => self.remove_lost_peers(names),
             Request::PeerResolve { name } => {
                 let former =
@@ -278,6 +279,11 @@ impl Calls<'_> {
             self.durability.change();
         }
         self.decide(|peers, now| peers.join(keys, hints, now))
+    }
+
+    fn remove_peer(&mut self, name: &str, force: bool, may_return: bool) -> Attempt {
+        let removal = Removal { force, may_return, since: self.call.since };
+        self.decide(|peers, now| peers.remove(name, removal, now))
     }
 
     fn check_takes_pods(&self, with_addresses: bool) -> Attempt {

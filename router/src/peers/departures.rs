@@ -11,9 +11,16 @@ use weft_gossip::PeerName;
 use weft_ipam::Allocator;
 
 use super::network::naming;
-use super::tokens::describe_closure;
 use super::{Electorate, Peers};
 use crate::api::{Call, Failure};
+
+/// The options of [`Request::PeerRemove`](weft_api::Request::PeerRemove), and when the call began.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Removal {
+    pub(crate) force: bool,
+    pub(crate) may_return: bool,
+    pub(crate) since: Instant,
+}
 
 impl Peers {
     /// Removes the peers whose `--remove-after` has expired. `changed` holds the peers updated since the last call.
@@ -24,7 +31,8 @@ impl Peers {
     }
 
     /// Handles `weft peer remove`. Refuses to remove a peer that may still be running and allocating addresses.
-    pub(crate) fn remove(&mut self, name: &str, force: bool, now: Instant) -> Result<Response, Failure> {
+    pub(crate) fn remove(&mut self, name: &str, removal: Removal, now: Instant) -> Result<Response, Failure> {
+        let Removal { force, may_return, since } = removal;
         let refuse = |text: String| Err(ApiError::failed(text).into());
         if self.network.is_catching_up() && self.electorate().reachable > 1 {
             return Err(Failure::NotYet("the router has not synced with the cluster yet".to_owned()));
@@ -32,7 +40,8 @@ impl Peers {
         let mesh = &self.network.mesh;
         let members = self.members();
         let owners = self.addresses.owners().map(|owner| (owner, owner.to_string()));
-        let peer = naming::resolve(mesh, name, &Vec::from_iter(owners.chain(members.iter().cloned())))?;
+        let peer =
+            naming::resolve_departed(mesh, name, &Vec::from_iter(owners.chain(members.iter().cloned())))?;
         if peer == self.settings.me {
             return refuse(format!("{name} is this peer; to leave the cluster, run `weft reset`"));
         }
@@ -44,6 +53,9 @@ impl Peers {
         }
         if mesh.reaches(peer) && !force {
             return refuse(format!("{name} is reachable: stop it first, or use --force"));
+        }
+        if mesh.reaches(peer) && mesh.is_admin(peer) && !mesh.psk().is_open() && !may_return {
+            return Err(self.refuse_running_admin(peer, since, now));
         }
         let site = mesh.record(peer).map(|record| record.site.as_str());
         if let Some(site) = site.filter(|site| !force && self.network.unreachable_sites().contains_key(site))
@@ -58,6 +70,9 @@ impl Peers {
         let is_known = site.is_some() || mesh.suspended().any(|record| record.name == peer);
         let member = nickname.filter(|_| !mesh.is_admin(peer));
         let how_to_lock_out = match member {
+            Some(_) if may_return => {
+                format!("it can come back; `weft peer remove {peer}` on an admin locks it out")
+            }
             Some(nickname) if mesh.can_sign() => return self.lock_out(peer, &nickname, now),
             Some(_) => format!("it can come back; to lock it out, {}", self.network.admin_advice(now)),
             None => self.network.why_an_admin_returns(),
@@ -79,6 +94,22 @@ impl Peers {
         if self.remove_by_vote(peer, now) { Ok(removed) } else { Err(self.no_majority(name, now)) }
     }
 
+    /// A running admin would be back within a second. A session can outlive its host, so the refusal
+    /// is final only once the peer has been heard during the call.
+    fn refuse_running_admin(&mut self, peer: PeerName, since: Instant, now: Instant) -> Failure {
+        let network = &mut self.network;
+        let text = format!(
+            "{} was not removed, because it runs and {}; or run `weft uninstall` there",
+            network.nickname(peer),
+            network.why_an_admin_returns()
+        );
+        if network.mesh.last_heard(peer) > Some(since) {
+            return ApiError::failed(text).into();
+        }
+        network.mesh.verify(peer, now);
+        Failure::NotYet(text)
+    }
+
     /// Returns the hosts that can be locked out even without a record: the suspended ones, and all that have joined.
     fn members(&self) -> Vec<(PeerName, String)> {
         let mesh = &self.network.mesh;
@@ -97,10 +128,19 @@ impl Peers {
         tracing::info!(%peer, nickname, "peer locked out");
         self.addresses.inherit(peer, now);
         let mut lines = vec![format!("removed {} ({peer}), and locked it out", nickname.escape_debug())];
-        let shared = network.mesh.tokens().into_iter().filter(|view| {
-            (view.terms.is_reusable || view.terms.is_admin) && tokens.contains(&view.terms.id)
-        });
-        lines.extend(shared.flat_map(|view| describe_closure(&view)));
+        for view in network.mesh.tokens().iter().filter(|view| tokens.contains(&view.terms.id)) {
+            let id = view.terms.id;
+            if !view.is_closed && !view.is_expired {
+                lines.push(format!(
+                    "its token still admits hosts; after a theft, run `weft token revoke {id}`"
+                ));
+            }
+            if view.terms.is_admin {
+                lines.push(
+                    "its token contains the secret, which only `weft secret rotate` takes back".to_owned(),
+                );
+            }
+        }
         lines.extend(network.mesh.admins_with_newer_key().next().map(|admin| {
             format!(
                 "{} has a newer secret, for which this does not count: repeat the command there",

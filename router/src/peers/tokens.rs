@@ -134,7 +134,7 @@ impl Peers {
 }
 
 /// Says which hosts stay after a token is closed. A thief may have added some.
-pub(super) fn describe_closure(view: &TokenView) -> Vec<String> {
+fn describe_closure(view: &TokenView) -> Vec<String> {
     let mut lines = vec![format!("the token {} admits no more hosts", view.terms.id)];
     if !view.hosts.is_empty() {
         lines.push("these joined with it and stay; remove any that you do not know:".to_owned());

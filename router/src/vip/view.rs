@@ -89,6 +89,10 @@ impl VipController {
         self.advertisements.owner(address, network).map(|peer| network.nickname(peer))
     }
 
+    fn peer(&self, address: IpAddr, network: &Network) -> Option<String> {
+        self.advertisements.owner(address, network).map(|peer| peer.to_string())
+    }
+
     fn port_line(&self, port: SocketAddr, protocol: &str, to: String, network: &Network) -> Published {
         let host = self.host(port.ip(), network);
         Published {
@@ -100,6 +104,7 @@ impl VipController {
             serving: None,
             out_of_rotation: Vec::new(),
             host,
+            peer: self.peer(port.ip(), network),
         }
     }
 
@@ -140,7 +145,13 @@ impl VipController {
         let of_pods =
             self.config.kubernetes.egress.iter().map(|egress| (egress.name.clone(), egress.address));
         let all = self.config.egress.iter().cloned().chain(of_pods);
-        all.map(|(name, address)| Egress { name, address, host: self.host(address, network) }).collect()
+        all.map(|(name, address)| Egress {
+            name,
+            address,
+            host: self.host(address, network),
+            peer: self.peer(address, network),
+        })
+        .collect()
     }
 
     /// Checks that each VIP has an owner, and that each published port has a backend.

@@ -188,7 +188,7 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::Detach { id: None, netns: "pod".into(), netns_inode: Some(4_026_532_000) },
         Request::PeerAdd { peers: vec!["10.0.0.9:6783".into(), "[fe80::1]:1".into()], replace: true },
         Request::PeerForget { peers: vec!["host".into()] },
-        Request::PeerRemove { name: "host1".into(), force: true },
+        Request::PeerRemove { name: "host1".into(), force: true, may_return: false },
         Request::PeerRemoveLost { names: vec!["8c1f0a3be27d9954".into()] },
         Request::PeerResolve { name: "host2".into() },
         Request::SetClusterEntries { entries: vec!["00".into()] },

@@ -101,7 +101,7 @@ fn a_host_alone() -> Result<()> {
             "weft detach shop",
             "weft expose",
             "weft ipam allocate --id printer",
-            "weft ipam claim --id scanner 10.32.1.1/12",
+            "weft ipam claim --id scanner 10.32.1.2/12",
             "weft ipam lookup --id scanner",
             "weft ipam release --id printer",
         ] {
@@ -135,7 +135,7 @@ fn a_host_alone() -> Result<()> {
 
 #[test]
 fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
-    const BOTH_DATAPATHS: &str = "example.org fastpath 1 ms 1 B 1 B now host3 sleeve";
+    const ON_FASTPATH: &str = "example.org fastpath to";
     scenario(|fabric| {
         let machines = Machine::several(fabric, 3)?;
         let mut transcript = Transcript::new("three-hosts");
@@ -144,7 +144,7 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         launch(&machines[1], 1, &format!("{trusted} --nickname host2.example.org 192.0.2.1"))?;
         launch(&machines[2], 1, "192.0.2.1")?;
         let host = &machines[0];
-        transcript.shows(host, "weft status", BOTH_DATAPATHS)?;
+        transcript.shows(host, "weft status", ON_FASTPATH)?;
         for command in ["weft status peers", "weft status connections", "weft doctor", "weft ping host3"] {
             transcript.shows(host, command, "")?;
         }
@@ -154,7 +154,7 @@ fn three_hosts_and_what_stops_frames_between_them() -> Result<()> {
         transcript.shows(host, "weft status -o json | grep '\"ready\"'", "true")?; // addresses can still be given out
         transcript.shows(host, "weft ping host3", "")?;
         fabric.heal()?;
-        transcript.shows(host, "weft status", BOTH_DATAPATHS)?;
+        transcript.shows(host, "weft status", ON_FASTPATH)?;
         stop(&machines[2])?;
         host.run("until ./weft status | grep 'host3 *none *-'; do sleep 0.1; done", "")?;
         transcript.shows(host, "weft status", "(Connection refused)")?;

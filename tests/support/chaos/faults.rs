@@ -172,7 +172,11 @@ impl Cluster<'_> {
         let known: Vec<&String> = known.collect();
         lost.retain(|name| known.contains(&name));
         for name in lost {
-            let result = self.machine(number).call(&Request::PeerRemove { name: name.clone(), force: false });
+            let result = self.machine(number).call(&Request::PeerRemove {
+                name: name.clone(),
+                force: false,
+                may_return: false,
+            });
             self.note(&self.machine(number), &format!("removes {name}"), &result);
             result?;
         }

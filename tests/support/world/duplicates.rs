@@ -17,6 +17,7 @@ use super::workload::Operation;
 use crate::Founding;
 
 const RANGE: &str = "10.32.0.0/28";
+/// Each host's bridge takes one of these.
 const USABLE: usize = 14;
 const STEP: Duration = Duration::from_millis(100);
 /// The timeout for any step that has no limit of its own.
@@ -49,12 +50,21 @@ pub fn removed_while_running(seed: u64) -> Result<(), String> {
     world.run_for(Duration::from_secs(30))?;
     world.rules.excused = vec![victim];
     let name = world.hosts[victim].name.to_string();
-    world.run_operation(Operation::SendRequest(remover, Request::PeerRemove { name, force: true }));
-    world.create(&[remover; USABLE - 3])?;
+    world.run_operation(Operation::SendRequest(
+        remover,
+        Request::PeerRemove { name, force: true, may_return: false },
+    ));
+    world.create(&vec![remover; USABLE - count - 3])?;
     if !world.duplicates().is_empty() {
         return Err("an address of the removed host was reused although others were free".to_owned());
     }
-    world.create(&[remover; 2])?;
+    // One of these takes the address of the victim's bridge, and gives it back.
+    let first = world.containers.len();
+    world.create(&[remover; 3])?;
+    let twins = world.duplicates().concat();
+    let container = (first..first + 3).find(|one| !twins.contains(one)).ok_or("three duplicates")?;
+    world.run_operation(Operation::Finish { container, namespace_first: false });
+    world.run_for(STEP)?;
     if loses_state {
         world.stop(victim, true);
         world.hosts[victim].lose_state();
@@ -122,7 +132,7 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
     world.run_for(SETTLED_WITHIN)?;
     let stale = world.hosts[RESTARTED].router.as_ref().ok_or("the router has ended")?.node.directory();
     world.run_operation(Operation::Finish { container: 0, namespace_first: false });
-    world.create(&[RESTARTED; USABLE])?;
+    world.create(&vec![RESTARTED; USABLE - count])?;
     for path in pairs(count).filter(|(from, to)| [*from, *to].contains(&FORMER)) {
         world.network.paths.block(path, Traffic::ALL);
     }
@@ -142,7 +152,7 @@ pub fn restarted_with_stale_records() -> Result<(), String> {
         world.network.paths.block(path, Traffic::ALL);
     }
     world.power_on(RESTARTED);
-    world.create(&[RESTARTED; USABLE])
+    world.create(&vec![RESTARTED; USABLE - count])
 }
 
 /// An admin and one member are no majority against each other. The admin is rolled back to before it granted addresses.

@@ -132,7 +132,7 @@ impl Cluster {
                     Action::RemoveByForce(name) => {
                         world.run_operation(Operation::SendRequest(
                             *host,
-                            Request::PeerRemove { name, force: true },
+                            Request::PeerRemove { name, force: true, may_return: false },
                         ));
                     }
                     Action::PatchNode { peer, network } => {

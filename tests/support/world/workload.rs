@@ -142,7 +142,9 @@ impl World {
                 self.containers[*container].address = None;
                 Request::Detach { id: Some(id(*container)), netns: String::new(), netns_inode: None }
             }
-            Operation::RemovePeer { name, .. } => Request::PeerRemove { name: name.clone(), force: false },
+            Operation::RemovePeer { name, .. } => {
+                Request::PeerRemove { name: name.clone(), force: false, may_return: false }
+            }
             Operation::SendRequest(_, request) => request.clone(),
             Operation::Create(_) | Operation::Finish { .. } | Operation::Reset(_) => {
                 Request::Reset { force: false }

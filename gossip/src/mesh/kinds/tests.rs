@@ -135,7 +135,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         ("refused-other-site", refused(Refusal::OtherSite("paris".into(), "oslo".into()))),
         ("refused-other-cluster", refused(Refusal::OtherCluster(party("one", true), party("two", false)))),
         ("refused-not-authorized", refused(Refusal::NotAuthorized(PEER))),
-        ("refused-revoked", refused(Refusal::Revoked(PEER))),
+        ("refused-revoked", refused(Refusal::Revoked(PEER, Vec::new()))),
         ("refused-token-expired", refused(Refusal::Token(TokenRefusal::Expired { seconds: 5 }))),
         ("refused-token-not-yet-valid", refused(Refusal::Token(TokenRefusal::NotYetValid { seconds: 500 }))),
         ("refused-token-used", refused(Refusal::Token(TokenRefusal::Used { by: "host2".into() }))),

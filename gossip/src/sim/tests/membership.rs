@@ -167,7 +167,7 @@ fn a_removed_host_is_out_at_once_and_a_host_that_was_off_learns_that_from_any_me
     sim.run_for(10 * MILLISECOND);
     assert!(is_out(&sim, &[0, 1], 3));
     power_off(&mut sim, 0);
-    sim.cut(1, 2);
+    sim.partition(&[1], &[2, 3]);
     sim.boot(2);
     sim.restart(3, true);
     sim.run_for(30 * SECOND);
@@ -176,6 +176,7 @@ fn a_removed_host_is_out_at_once_and_a_host_that_was_off_learns_that_from_any_me
     sim.run_until(60 * SECOND, |sim| full(sim, &[1, 2])).unwrap();
     sim.run_for(2 * SECOND);
     assert!(is_out(&sim, &[1, 2], 3));
+    sim.run_until(60 * SECOND, |sim| sim.mesh(3).is_locked_out()).expect("the refusal has the proof");
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn many_joins_and_removals_leave_the_state_bounded() {
         });
         hosts.into_iter().for_each(|host| lock_out(&mut sim, 0, host));
         first.get_or_insert(hosts[0]);
-        sim.run_for(Duration::from_mins(10));
+        sim.run_for(Duration::from_mins(30));
         if round % 10 == 0 {
             largest = largest.max(crate::schema::encode(&sim.mesh(0).saved_membership()).len());
         }

@@ -31,7 +31,7 @@ export const matches = (host, text) => [host.nickname, ...codes(host), ...contai
 
 // The VIPs that a host owns, each with a description of its use.
 export function vips(name) {
-  const isThere = (line) => line.host === nickname(name);
+  const isThere = (line) => line.peer === name;
   const idle = (number) => (number ? `, ${count(number, "backend")} out of rotation` : "");
   const port = ({ address, port, protocol }) => `${address.includes(":") ? `[${address}]` : address}:${port}${protocol === "tcp" ? "" : `/${protocol}`}`;
   return [

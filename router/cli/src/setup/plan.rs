@@ -68,7 +68,7 @@ impl Plan {
                 offered.is_none_or(|given| secrets::merge(given, token.keyring).1 != Offer::Unrelated);
             ensure!(agrees, "the token is for another secret; remove --secret-file and WEFT_SECRET");
             offered = Some(secrets::with_secrets(token.keyring, offered.unwrap_or(token.keyring)));
-            hints = token.complete(&mut wanted, &host.config, !is_first)?;
+            hints = token.complete(&mut wanted, &host.config, !is_first && host.is_configured())?;
         }
         let is_set = |key| wanted.get(key).or(host.config.get(key)).is_some_and(|words| !words.is_empty());
         let founds = is_first && !["peers", "cluster-id", "init"].into_iter().any(is_set);
@@ -101,6 +101,12 @@ impl Plan {
                 file.display()
             );
         }
+        // A secret that exists already may be a backup, and a second cluster could never join the first.
+        ensure!(
+            !founds || own.or(offered).is_none() || keyring == Keyring::OPEN,
+            "a cluster may already use this secret: to return to it, add the address of any of its hosts; \
+             to found a new cluster, add `--init consensus=1`"
+        );
         if token.is_none() && (is_stale || offer == Offer::Earlier) {
             bail!("this host has a newer secret ({}); omit --secret-file and WEFT_SECRET", file.display());
         }
@@ -160,7 +166,9 @@ fn choose_cluster(
             "this host belongs to another cluster, {own}. If the other host was rebuilt, run `weft uninstall` there, and \
              then `weft init --secret-file BACKUP THIS-HOST`. To move this host instead, run `weft uninstall` here"
         ),
-        (None, Some(given)) => wanted.set("cluster-id", given.to_string()),
+        (own, Some(given)) if own.is_none() || !host.is_configured() => {
+            wanted.set("cluster-id", given.to_string())
+        }
         _ => {}
     }
     Ok(())

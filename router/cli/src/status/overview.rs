@@ -164,7 +164,7 @@ fn host(status: &Status) -> String {
     if is_brief(status) {
         row("Peers", peer_summary(status));
     }
-    row("Router", format!("{}, site {}, weft {}", peer.name, peer.site, status.version));
+    row("Router", format!("{}, {}, site {}, weft {}", peer.name, peer.role, peer.site, status.version));
     if let Some(id) = &status.cluster_id {
         row("Cluster", id.clone());
     }

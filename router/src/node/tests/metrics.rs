@@ -22,6 +22,7 @@ fn page() -> String {
         panic!("{line}")
     };
     snapshot.status.peers[0].site = "west".to_owned();
+    snapshot.status.bad_links[0].from_peer.clone_from(&snapshot.status.peer.name);
     let bench = Bench::new();
     snapshot.counters = bench.node.metrics(bench.now).counters;
     snapshot.counters.extend(on_demand());

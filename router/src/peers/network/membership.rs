@@ -13,8 +13,8 @@ use crate::api::Failure;
 const NEARLY_FULL: usize = 90;
 /// How long an admin may be silent before that is reported. It covers a restart, and a first dial through relays.
 const ADMIN_GRACE: Duration = Duration::from_secs(5);
-const FREE_ROOM: &str = "lock out the hosts that are gone, with `weft peer remove --unreachable` on an admin";
-const LOST_SECRET: &str = "If every admin is gone for good, restore the secret with `weft init --secret-file BACKUP`, or run `weft secret rotate` on one host";
+const FREE_ROOM: &str = "on an admin, run `weft peer remove --unreachable`; then replace each reusable token, with `weft token revoke` and `weft token`";
+const LOST_SECRET: &str = "If every admin is gone for good, restore the secret on a member with `weft init --secret-file BACKUP`, or run `weft secret rotate` on one host";
 
 impl Network {
     /// Returns the role of a router. A peer with only the previous secret cannot be locked out, so it is an admin too.
@@ -72,7 +72,7 @@ impl Network {
         match self.mesh.admission(self.mesh.own_record(), now) {
             Ok(Admission::Admin | Admission::Authorized) => None,
             // No admin can have seen a host that has not reached any peer.
-            Ok(Admission::Pending(_)) if self.mesh.records().next().is_none() => None,
+            Ok(Admission::Pending(_)) if !self.mesh.hints().is_empty() => None,
             Ok(Admission::Pending(terms)) => {
                 let left = span(terms.expires.saturating_sub(self.mesh.unix_time(now).as_secs()));
                 let text = format!("no admin has authorized this host yet, so its membership ends in {left}");

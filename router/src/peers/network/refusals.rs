@@ -24,7 +24,7 @@ pub(super) fn dial_error(error: &ConnectionError) -> DialError {
         ConnectionError::Refused(Refusal::Clone(_)) => DialError::Cloned,
         ConnectionError::Refused(Refusal::OtherCluster(..)) => DialError::OtherCluster,
         ConnectionError::Refused(Refusal::NotAuthorized(_)) => DialError::NotAuthorized,
-        ConnectionError::Refused(Refusal::Revoked(_)) => DialError::Revoked,
+        ConnectionError::Refused(Refusal::Revoked(..)) => DialError::Revoked,
         ConnectionError::Refused(Refusal::Token(_)) => DialError::InvalidToken,
         ConnectionError::Hello(HelloError::Magic)
         | ConnectionError::Closed
@@ -90,10 +90,10 @@ impl Network {
                 Code::NotAuthorized,
                 "compare the clocks of the hosts, and run `weft join` with a new token".to_owned(),
             ),
-            ConnectionError::Refused(Refusal::Revoked(peer)) if *peer != self.settings.me => {
+            ConnectionError::Refused(Refusal::Revoked(peer, _)) if *peer != self.settings.me => {
                 (Code::NotAuthorized, "it is locked out, so stop its router".to_owned())
             }
-            ConnectionError::Refused(Refusal::Revoked(_)) => (
+            ConnectionError::Refused(Refusal::Revoked(..)) => (
                 Code::NotAuthorized,
                 "to come back as a new host, run `weft reset --force`, and `weft join` with a new token"
                     .to_owned(),

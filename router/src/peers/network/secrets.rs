@@ -25,7 +25,7 @@ impl Network {
         let stays = |record: &Record| {
             matches!(self.mesh.admission(record, now), Ok(Admission::Admin | Admission::Authorized))
         };
-        self.mesh.records().filter(|record| !stays(record)).collect()
+        self.mesh.records().filter(|record| !stays(record) || self.mesh.lacks_current_key(record)).collect()
     }
 
     /// Reports the next step of a rotation.

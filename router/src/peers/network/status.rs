@@ -169,6 +169,7 @@ fn relay_reason(network: &Network, record: &Record) -> Option<String> {
 pub(crate) fn bad_links(network: &Network) -> Vec<BadLink> {
     let links = bad_links_here(network).map(|(here, there, quality)| BadLink {
         from: network.nickname(here),
+        from_peer: here.to_string(),
         to: there.nickname.clone(),
         site: there.site.clone(),
         rtt_us: u64::from(quality.round_trip) * 1000,

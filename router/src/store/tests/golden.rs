@@ -48,7 +48,7 @@ fn assert_membership(mesh: &Mesh, now: Instant) {
     assert!(mesh.records().map(|record| mesh.admission(record, now)).eq([Ok(Admission::Authorized)]));
     let mut removed = mesh.own_record().clone();
     removed.signing_key = *Identity::from_secret([3; 32]).signing_key();
-    assert!(matches!(mesh.admission(&removed, now), Err(weft_gossip::Refusal::Revoked(_))));
+    assert!(matches!(mesh.admission(&removed, now), Err(weft_gossip::Refusal::Revoked(..))));
     let tokens: Vec<_> = mesh.tokens().iter().map(|token| (token.is_closed, token.hosts.len())).collect();
     assert_eq!(tokens, [(false, 0), (false, 0), (true, 1), (true, 0), (true, 0), (false, 0)]);
 }

@@ -65,7 +65,7 @@ fn all_containers_of_a_name_share_a_published_address_by_tcp_and_udp_and_both_ve
         let listed: Value = serde_json::from_str(&site.hosts[2].expect(&["publish", "-o", "json"])?)?;
         let first = json!({
             "address": VIP, "port": 443, "protocol": "tcp", "to": "web:8443", "host": owner.name(),
-            "serving": 3, "out_of_rotation": [],
+            "peer": owner.status()?["peer"]["name"], "serving": 3, "out_of_rotation": [],
         });
         ensure!(listed["published"][0] == first, "{listed:#}");
         let status = site.hosts[0].expect(&["status"])?;

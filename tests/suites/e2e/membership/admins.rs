@@ -135,3 +135,37 @@ fn the_first_admin_is_told_what_to_back_up_and_the_last_is_warned() -> Result<()
         member.says("token", 1, "`weft secret rotate`")
     })
 }
+
+#[test]
+fn a_rebuilt_admin_returns_with_its_backup_and_a_member_with_a_token_for_its_lost_config() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, member] = &servers(fabric)?;
+        admin.weft("init --range 10.48.0.0/16")?;
+        member.join(admin, "")?;
+        let kept = member.attach("kept")?;
+        member.stop()?;
+        member.shell("rm /etc/weft/weft.toml")?;
+        member.says("init", 1, "run `weft join` with a new token")?;
+        member.join(admin, "")?;
+        ensure!(member.host().status()?["ipam"]["range"] == "10.48.0.0/16");
+
+        let backup = admin.shell("cat /etc/weft/secret")?;
+        admin.lose_disk()?;
+        admin.write("/root/BACKUP", &backup)?;
+        let restore = "init --range 10.48.0.0/16 --secret-file /root/BACKUP";
+        admin.says(restore, 1, "add the address of any of its hosts")?;
+        admin.says(&format!("{restore} {}", member.host().address()), 0, "joined")?;
+        wait_arrives(&admin.attach("new")?, &kept)
+    })
+}
+
+#[test]
+fn a_secret_that_exists_founds_a_cluster_only_on_request() -> Result<()> {
+    scenario(|fabric| {
+        let [host] = &servers(fabric)?;
+        host.write("/etc/weft/secret", &host.weft("secret generate")?)?;
+        host.says("init", 1, "`--init consensus=1`")?;
+        host.weft("init --init consensus=1")?;
+        host.wait_healthy()
+    })
+}

@@ -1,6 +1,6 @@
 //! `weft peer remove` locks a member out.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weft_tests::host::{peer, relays};
 use weft_tests::problems::{Code, wait_problem};
 use weft_tests::wan::{Edge, Wan};
@@ -111,13 +111,20 @@ fn a_removed_member_stays_out_after_a_restart_with_a_copy_of_its_disk_and_with_i
         thief.stop()?;
         thief.shell(COPY_DISK)?;
         admin.wait_peers(&[])?;
-        admin.says("peer remove host2", 0, "admits no more hosts")?;
+        let printed = admin.weft("peer remove host2")?;
+        admin.shell(
+            printed
+                .split('`')
+                .nth(1)
+                .filter(|command| command.contains("token revoke"))
+                .context("no advice")?,
+        )?;
         admin.shell("kill -KILL $(cat /var/lib/weft/lock); flock /var/lib/weft/lock true")?;
         admin.launch("")?;
 
         for attempt in ["true", "rm -f /var/lib/weft/{state,directory}*", RESTORE_DISK] {
             thief.shell(attempt)?;
-            thief.launch("")?;
+            thief.launch(&admin.host().address().to_string())?;
             wait_problem(thief.host(), Code::NotAuthorized)?;
             ensure!(
                 !arrives(stolen, ours)? && admin.host().status()?["peers"][0].is_null(),
@@ -176,7 +183,7 @@ fn a_host_that_has_left_can_be_locked_out() -> Result<()> {
 }
 
 #[test]
-fn the_vip_of_a_removed_host_is_reported_and_moves_once_that_is_uninstalled() -> Result<()> {
+fn a_removed_host_gives_up_its_vip_and_allocates_nothing() -> Result<()> {
     scenario(|fabric| {
         let [admin, member] = &cluster(fabric, "")?;
         let wait_owner = |name: &str| {
@@ -188,26 +195,47 @@ fn the_vip_of_a_removed_host_is_reported_and_moves_once_that_is_uninstalled() ->
         admin.weft("publish 10.99.0.50:80 web:80")?;
         wait_owner("host2")?;
         admin.weft("peer remove --force host2")?;
-        wait_problem(admin.host(), Code::VipInUse)?;
-        member.weft("uninstall --force --yes")?;
-        wait_owner("host1").map(drop)
+        wait_owner("host1")?;
+        member.says("ipam allocate --id late", 1, "this host was removed")
     })
 }
 
 #[test]
-fn a_nickname_of_two_hosts_is_refused() -> Result<()> {
+fn a_nickname_of_two_hosts_means_the_dead_one_only_for_a_removal() -> Result<()> {
     scenario(|fabric| {
         let [admin, member] = &cluster(fabric, "")?;
         let old = member.host().peer_name()?;
         member.lose_disk()?;
         member.join(admin, "")?;
-        for command in ["peer remove --force host2", "route 192.0.2.0/24 host2"] {
-            admin.says(command, 1, "ambiguous")?;
-            admin.says(command, 1, &old)?;
-        }
-        admin.weft(&format!("peer remove --force {old}"))?;
+        admin.says("route 192.0.2.0/24 host2", 1, "ambiguous")?;
+        admin.wait_peers(&["host2"])?;
+        admin.says("peer remove host2", 0, &old)?;
         member.wait_healthy()?;
         admin.says("peer remove --force host2", 0, &member.host().peer_name()?)?;
         member.wait_refused("revoked")
+    })
+}
+
+#[test]
+fn tidying_up_leaves_the_token_of_a_fleet_open_and_locks_out_only_what_is_named() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, replaced, restarting] = &servers(fabric)?;
+        admin.weft("init")?;
+        let join = format!("join {}", admin.weft("token --reusable")?);
+        replaced.weft(&join)?;
+        restarting.weft(&join)?;
+        replaced.lose_disk()?;
+        admin.wait_peers(&["host3"])?;
+        admin.says("peer remove host2", 0, "locked it out")?;
+        replaced.weft(&join)?;
+
+        let [ours, theirs] = &[admin.attach("ours")?, restarting.attach("theirs")?];
+        restarting.stop()?;
+        admin.wait_peers(&["host2"])?;
+        deadline::until("the vote", SOON, || {
+            admin.says("peer remove --unreachable", 0, "can come back").map(Some)
+        })?;
+        restarting.launch("")?;
+        wait_arrives(theirs, ours)
     })
 }

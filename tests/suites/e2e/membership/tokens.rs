@@ -62,7 +62,7 @@ fn only_an_admin_token_hands_over_the_secret() -> Result<()> {
         admin
             .host()
             .wait_status("host2 is an admin", SOON, |status| status["peers"][0]["role"] == "admin")?;
-        member.says("peer remove --force host1", 0, "`weft secret rotate` locks it out")
+        member.says("peer remove --force host1", 1, "`weft secret rotate` locks it out")
     })
 }
 

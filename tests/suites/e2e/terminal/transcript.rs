@@ -110,7 +110,7 @@ fn read(machine: &Machine, command: &str, answer: &str, width: usize) -> Result<
 
 /// Replaces values that differ between runs with fixed text, preserving column widths.
 fn steady(text: &str) -> String {
-    static CHANGING: LazyLock<[(Regex, &str); 11]> = LazyLock::new(|| {
+    static CHANGING: LazyLock<[(Regex, &str); 12]> = LazyLock::new(|| {
         let patterns = [
             (r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", "2026-12-31T12:00:00Z"),
             (r"\b[0-9a-f]{16}\b", "0123456789abcdef"),
@@ -119,6 +119,8 @@ fn steady(text: &str) -> String {
             (r"(This host +)10\.[\d.]+", "${1}10.32.1.1"),
             (r"10\.[\d.]+ +(admin|member)", "10.32.1.1  $1"),
             (r"ADDRESS +ROLE", "ADDRESS    ROLE"),
+            // A peer has counters only if it began on sleeve.
+            (r"(fastpath.* ms +)  -( +)  -  ", "${1}1 B${2}1 B  "),
             (r"\bnetns-\d{10}\b", "netns-4026532251"),
             (r"\b(wv|ping-)[0-9a-f]+\b", "${1}1"),
             (r"(?m)^.*Dropped.* frames: not-from-peer \d+\n", ""), // a probe that overtook its record

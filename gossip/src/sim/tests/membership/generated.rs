@@ -127,7 +127,8 @@ impl History {
         if is_done && removes {
             self.model.removed.insert(host, admin);
         }
-        if is_done && !was_closed {
+        let stays_open = removes && self.model.tokens[&host].terms().is_reusable;
+        if is_done && !was_closed && !stays_open {
             self.model.closures.push((id, self.listed_by(admin)));
         }
     }

@@ -222,10 +222,10 @@ fn workloads(snapshot: &Metrics) -> [(&'static str, &'static str, Vec<Sample>); 
 }
 
 fn vips(status: &Status) -> Vec<Sample> {
-    let published = status.published.iter().map(|line| (line.address, &line.host));
-    let egress = status.egress.iter().map(|line| (line.address, &line.host));
+    let published = status.published.iter().map(|line| (line.address, &line.peer));
+    let egress = status.egress.iter().map(|line| (line.address, &line.peer));
     let owners: BTreeMap<_, _> = published.chain(egress).collect();
-    let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.nickname);
+    let is_ours = |owner: &Option<String>| owner.as_ref() == Some(&status.peer.name);
     owners
         .into_iter()
         .map(|(vip, owner)| (labels([("vip", vip.to_string())]), flag(is_ours(owner))))
@@ -267,7 +267,7 @@ fn sites(status: &Status) -> Vec<Sample> {
 }
 
 fn bad_links(status: &Status) -> Vec<Sample> {
-    let own = status.bad_links.iter().filter(|link| link.from == status.peer.nickname);
+    let own = status.bad_links.iter().filter(|link| link.from_peer == status.peer.name);
     own.map(|link| (labels([("site", link.site.clone()), ("to", link.to.clone())]), 1.0)).collect()
 }
 
