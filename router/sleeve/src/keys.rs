@@ -203,10 +203,11 @@ impl Keys {
         Ok(!std::mem::replace(&mut pair.confirmed, true))
     }
 
-    /// Whether a datagram is the newest on its lane: it has the highest counter so far, and its key pair is not older
-    /// than the pair used for sending.
+    /// Whether a datagram is the newest on its lane: it has the highest counter so far, and the peer has used no later
+    /// key pair. After handshakes that have crossed, each end may send with another pair.
     pub fn is_newest(&self, header: Header) -> bool {
-        let mut current = self.pairs.iter().skip(self.sending().unwrap_or(0));
+        let receiving = self.pairs.iter().rposition(|pair| pair.total_received > 0);
+        let mut current = self.pairs.iter().skip(receiving.unwrap_or(0));
         let Some(pair) = current.find(|pair| pair.receive_index == header.index) else { return false };
         pair.replay[usize::from(header.lane())].as_ref().is_none_or(|window| header.counter >= window.next)
     }

@@ -76,6 +76,19 @@ fn a_lane_that_is_held_up_does_not_fall_out_of_the_replay_window() {
 }
 
 #[test]
+fn a_peer_can_roam_after_handshakes_that_have_crossed() {
+    let now = Instant::now();
+    let (mut one, mut two) = pair(now);
+    let (initiator, responder) = handshake(2);
+    two.install(&initiator, now);
+    let (old, _) = one.reserve(0, 1).unwrap();
+    assert!(two.is_newest(old));
+
+    two.accept(Header { index: responder.send_index, ..old }, now).unwrap();
+    assert!(!two.is_newest(old), "the peer has gone on to the later pair");
+}
+
+#[test]
 fn a_responder_sends_only_when_the_new_keys_have_been_used() {
     let now = Instant::now();
     let (mut one, mut two) = pair(now);
