@@ -57,7 +57,6 @@ fn check_bytes_take_the_lan(hosts: &[Host], containers: &[Container]) -> Result<
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the pause is a figure of the docs")]
 fn traffic_takes_the_lan_moves_to_the_vpn_when_that_fails_and_returns() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = hosts(fabric, 3)?;
