@@ -17,6 +17,9 @@ enum Kind {
     PublicRoute = 40,
     Nat = 50,
     Tunnel = 60,
+    /// To an address beyond the tunnel's own subnet. For a router that is bound to the tunnel, the
+    /// kernel may send such packets by another NIC.
+    TunnelRoute = 70,
 }
 
 /// The rank of a path. The lowest is the best.
@@ -95,7 +98,8 @@ impl LocalNics {
         }
         let kind = kind(theirs, address, ours.is_some());
         // Two sites rarely share their private networks, and a QUIC dial costs some 20 kB.
-        if kind != Kind::Tunnel && is_other_site || peer.observed.contains(&address) {
+        let is_tunnel = matches!(kind, Kind::Tunnel | Kind::TunnelRoute);
+        if is_other_site && !is_tunnel || peer.observed.contains(&address) {
             return Cost::NAT;
         }
         let is_trusted =
@@ -111,11 +115,27 @@ impl LocalNics {
 }
 
 fn kind(nic: Option<&Nic>, remote: IpAddr, is_on_link: bool) -> Kind {
+    let is_tunnel = nic.is_some_and(|nic| nic.is_tunnel);
     match (is_on_link, is_private(remote)) {
-        _ if nic.is_some_and(|nic| nic.is_tunnel) => Kind::Tunnel,
+        (true, _) if is_tunnel => Kind::Tunnel,
+        (false, _) if is_tunnel => Kind::TunnelRoute,
         (true, true) => Kind::PrivateLan,
         (true, false) => Kind::PublicLan,
         (false, true) => Kind::PrivateRoute,
         (false, false) => Kind::PublicRoute,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_router_that_is_bound_to_a_tunnel_leaves_an_address_beyond_it() {
+        let nic = |address: &str| Nic { address: address.parse().unwrap(), is_tunnel: true, is_trusted: false };
+        let local = LocalNics { all: vec![nic("10.9.0.2/24")], is_bound: true };
+        let peer = MeshAddresses { nics: vec![nic("10.9.0.1/24")], ..MeshAddresses::default() };
+        let by_lan = Connected::tcp("192.168.0.1:6783".parse().unwrap(), "10.9.0.2:40000".parse().ok());
+        assert!(local.rank(&peer, false)[0].1 < local.cost_of(&by_lan));
     }
 }
