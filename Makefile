@@ -281,8 +281,8 @@ bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full 
 sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md
 	$(CARGO) run --quiet --release -p weft-scale -- $(or $(SIZES),100 200)
 
-sim-membership: setup ### 1,000 histories with a hostile member, and 10,000 joins and removals
-	WEFT_SEEDS=1000 WEFT_JOINS=10000 $(CARGO) test -p weft-gossip --lib sim::tests::membership
+sim-membership: setup ### 1,000 histories with a hostile member, 10,000 joins and removals, and a fleet of 20,000
+	WEFT_SEEDS=1000 WEFT_JOINS=10000 WEFT_FLEET=20000 $(CARGO) test -p weft-gossip --lib -- --nocapture sim::tests::membership
 
 # SECONDS=300: how long for each target. TARGETS="node allocator": only these.
 fuzz: setup-fuzz ### coverage-guided fuzzing of every decoder and of a whole node

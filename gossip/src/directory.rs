@@ -349,6 +349,11 @@ impl Directory {
         self.entries.values()
     }
 
+    /// The peers that have a removal, the latest first.
+    pub(crate) fn latest_removals(&self) -> impl Iterator<Item = PeerName> {
+        self.removals.iter().rev().map(|(_, peer)| *peer)
+    }
+
     /// Sets a peer's record aside, and returns it; `None` if there is none.
     pub(crate) fn suspend(&mut self, peer: PeerName) -> Option<&Signed> {
         let signed = self.signed(peer)?.clone();

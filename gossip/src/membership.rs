@@ -3,7 +3,8 @@
 //! A router belongs to it if it is not revoked, and one of these holds:
 //!
 //! - It proves that it has the secret, and is an *admin*.
-//! - An admin has authorized it, and every closure of its token lists it. That never expires.
+//! - An admin has authorized it, and every closure of its token lists it. That lapses only when room is short,
+//!   and the router has long been gone.
 //! - It has a ticket that has not expired, and every closure of its token lists it. So joining needs no admin.
 //!
 //! Each CA key has its own decisions, and none carries over to the next key: a thief with the old secret could have

@@ -5,8 +5,11 @@
 //! | decision | is implied by |
 //! |---|---|
 //! | any about a token | a `Spent` range with that token |
-//! | `Authorized`, `Revoked` | a `Closed` of the token that does not list the host |
+//! | `Authorized`, `Revoked` | a `Closed` of the token that does not list the host, or an `Excluded` that does |
+//! | `Authorized` | a `Lapsed` that lists the host |
 //! | `Closed`, `Spent` | a stricter one of its kind |
+//! | `Excluded` | a `Closed` that lists none of its hosts |
+//! | `Lapsed` | a later one of the token |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +20,7 @@ use crate::cluster_id::ClusterId;
 use crate::codec;
 use crate::identity::{Identity, Scheme};
 use crate::keyring::PublicKey;
+use crate::peer::PeerName;
 use crate::record::Signature;
 
 /// The size from which admins add no tokens or hosts, in bytes. It holds about 10,000 hosts with a token each.
@@ -27,6 +31,8 @@ const HARD_LIMIT: usize = 7 << 20;
 const KEPT_REVOCATIONS: u64 = 128;
 /// How many of the latest unused tokens are kept at least, so that a wrong clock spends none that is still in use.
 const KEPT_UNUSED: usize = 256;
+/// The fewest hosts of an open token that lapse together. Each lapse makes every router rebuild its ledger.
+const LAPSE_BATCH: usize = 128;
 
 /// What an admin has decided. The encoding is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,6 +47,10 @@ pub(crate) enum Decision {
     Authorized { terms: TokenTerms, host: PublicKey, nickname: String },
     /// The token exists.
     Issued(TokenTerms),
+    /// The token never admits these hosts again. This replaces their revocations, at 9 bytes each.
+    Excluded { token: TokenId, hosts: BTreeSet<PeerName> },
+    /// These hosts are long gone, and need another token until a lapse with a higher `number` replaces this one.
+    Lapsed { token: TokenId, number: u64, hosts: BTreeSet<PeerName> },
 }
 
 /// A decision with the signature of a CA key, which counts in one cluster.
@@ -81,6 +91,10 @@ pub(crate) struct TokenState {
     /// The nickname of each host that an admin has authorized.
     pub(crate) hosts: BTreeMap<PublicKey, String>,
     closures: Vec<BTreeSet<PublicKey>>,
+    excluded: BTreeSet<PeerName>,
+    lapsed: BTreeSet<PeerName>,
+    /// The highest number of a lapse.
+    last_lapse: u64,
 }
 
 impl TokenState {
@@ -98,17 +112,26 @@ impl TokenState {
     }
 
     fn lists(&self, host: &PublicKey) -> bool {
-        self.closures.iter().all(|hosts| hosts.contains(host))
+        self.closures.iter().all(|hosts| hosts.contains(host)) && !has_key(&self.excluded, host)
+    }
+
+    fn has_lapsed(&self, host: &PublicKey) -> bool {
+        has_key(&self.lapsed, host)
     }
 
     fn admits(&self, host: &PublicKey) -> Result<(), TokenRefusal> {
         // If two admins have authorized different hosts, either may be the thief.
         match self.hosts.iter().find(|(other, _)| *other != host) {
             Some((_, nickname)) if self.is_used_up() => Err(TokenRefusal::Used { by: nickname.clone() }),
-            _ if self.lists(host) => Ok(()),
+            _ if self.lists(host) && !self.has_lapsed(host) => Ok(()),
             _ => Err(TokenRefusal::Revoked),
         }
     }
+}
+
+fn has_key(names: &BTreeSet<PeerName>, host: &PublicKey) -> bool {
+    // A name is a hash of the key, and most tokens have no such list.
+    !names.is_empty() && names.contains(&PeerName::of_key(host))
 }
 
 /// The decisions of one CA key.
@@ -163,7 +186,10 @@ impl Ledger {
             if self.size >= HARD_LIMIT || !is_genuine(signed) {
                 break;
             }
-            may_imply_others |= matches!(decision, Decision::Spent { .. } | Decision::Closed { .. });
+            may_imply_others |= !matches!(
+                decision,
+                Decision::Issued(_) | Decision::Authorized { .. } | Decision::Revoked { .. }
+            );
             self.insert(decision.clone(), *signature);
             new.push(signed.clone());
         }
@@ -190,6 +216,12 @@ impl Ledger {
                 self.hosts.entry(*host).or_default().insert(terms.id);
             }
             Decision::Issued(terms) => self.tokens.entry(terms.id).or_default().terms = Some(*terms),
+            Decision::Excluded { token, hosts } => self.tokens.entry(*token).or_default().excluded.extend(hosts),
+            Decision::Lapsed { token, number, hosts } => {
+                let token = self.tokens.entry(*token).or_default();
+                token.lapsed.extend(hosts);
+                token.last_lapse = token.last_lapse.max(*number);
+            }
         }
         let bytes = codec::encode(&(self.ca, &decision));
         self.hash ^= codec::hash(&bytes);
@@ -204,16 +236,23 @@ impl Ledger {
                 self.ranges_from_before(*first).any(|other| other != (*first, *last) && other.1 >= *last)
             }
             Decision::Closed { token, hosts } => {
-                let mut closures = self.tokens.get(token).into_iter().flat_map(|state| &state.closures);
-                self.is_spent(*token)
-                    || closures.any(|other| other.len() < hosts.len() && other.is_subset(hosts))
+                let is_stricter = |other: &BTreeSet<_>| other.len() < hosts.len() && other.is_subset(hosts);
+                self.is_spent_or(*token, |state| state.closures.iter().any(is_stricter))
             }
-            Decision::Revoked { token, host, .. }
-            | Decision::Authorized { terms: TokenTerms { id: token, .. }, host, .. } => {
-                self.is_spent(*token) || self.tokens.get(token).is_some_and(|state| !state.lists(host))
+            Decision::Revoked { token, host, .. } => self.is_spent_or(*token, |state| !state.lists(host)),
+            Decision::Authorized { terms, host, .. } => {
+                self.is_spent_or(terms.id, |state| !state.lists(host) || state.has_lapsed(host))
             }
             Decision::Issued(terms) => self.is_spent(terms.id),
+            Decision::Excluded { token, hosts } => self.is_spent_or(*token, |state| {
+                state.closures.iter().any(|listed| !listed.iter().any(|key| has_key(hosts, key)))
+            }),
+            Decision::Lapsed { token, number, .. } => self.is_spent_or(*token, |state| *number < state.last_lapse),
         }
+    }
+
+    fn is_spent_or(&self, token: TokenId, holds: impl FnOnce(&TokenState) -> bool) -> bool {
+        self.is_spent(token) || self.tokens.get(&token).is_some_and(holds)
     }
 
     /// Returns the spent ranges of a token's series that begin no later than it, the nearest first.
@@ -301,8 +340,6 @@ impl Ledger {
 
     /// Returns the decisions that replace old revocations, and the unused tokens that expired before
     /// `expired_before`. When room is short, the hosts that are gone lose their authorizations too.
-    ///
-    /// The hosts of an open token stay, because a closure is the only decision that drops any.
     pub(crate) fn compaction(
         &self,
         expired_before: u64,
@@ -312,7 +349,7 @@ impl Ledger {
         let horizon = (self.last_revocation() / KEPT_REVOCATIONS).saturating_sub(1) * KEPT_REVOCATIONS;
         let is_old = |host: &PublicKey| match self.revoked.get(host) {
             Some(number) => *number <= horizon,
-            None => self.size > SIZE_LIMIT / 2 && is_gone(host),
+            None => self.is_short_of_room() && is_gone(host),
         };
         let has_ended = |state: &TokenState| {
             state.is_closed() || state.terms.is_some_and(|terms| terms.expires < expired_before)
@@ -325,9 +362,14 @@ impl Ledger {
         unused.sort_unstable_by_key(|terms| std::cmp::Reverse(terms.expires));
         let outdated = unused.iter().skip(KEPT_UNUSED).filter(|terms| terms.expires < expired_before);
         spent.extend(outdated.map(|terms| (terms.id, terms.id.serial)));
-        for (token, state) in
-            self.tokens.iter().filter(|(_, state)| has_ended(state) && state.known().any(is_old))
-        {
+        for (token, state) in &self.tokens {
+            if !has_ended(state) {
+                decisions.extend(self.compact_open_token(*token, state, is_old));
+                continue;
+            }
+            if !state.known().any(is_old) && (state.excluded.is_empty() || state.is_closed()) {
+                continue;
+            }
             let hosts: BTreeSet<_> =
                 state.known().filter(|host| state.admits(host).is_ok() && !is_old(host)).copied().collect();
             if hosts.is_empty() {
@@ -339,6 +381,34 @@ impl Ledger {
         let new = join_ranges(spent).into_iter().filter(|range| !self.spent.contains(range));
         decisions.extend(new.map(|(first, last)| Decision::Spent { first, last }));
         decisions
+    }
+
+    /// Returns the decisions that drop the old hosts of a token, and leave it open for new ones.
+    fn compact_open_token(
+        &self,
+        token: TokenId,
+        state: &TokenState,
+        is_old: impl Fn(&PublicKey) -> bool,
+    ) -> Vec<Decision> {
+        let mut excluded = BTreeSet::new();
+        let mut lapsed = BTreeSet::new();
+        for host in state.hosts.keys().filter(|host| is_old(host)) {
+            let names = if self.is_revoked(host) { &mut excluded } else { &mut lapsed };
+            names.insert(PeerName::of_key(host));
+        }
+        let mut decisions = Vec::new();
+        if !excluded.is_empty() {
+            decisions.push(Decision::Excluded { token, hosts: excluded });
+        }
+        if lapsed.len() >= LAPSE_BATCH {
+            decisions.push(Decision::Lapsed { token, number: state.last_lapse.saturating_add(1), hosts: lapsed });
+        }
+        decisions
+    }
+
+    /// Whether the authorizations of the hosts that are gone should lapse.
+    pub(crate) fn is_short_of_room(&self) -> bool {
+        self.size > SIZE_LIMIT / 2
     }
 }
 

@@ -58,8 +58,40 @@ fn a_decision_counts_only_with_the_signature_of_the_ca_for_this_cluster() {
     assert!(membership.current().is_revoked(&[7; 32]));
 }
 
+fn name(host: u8) -> PeerName {
+    PeerName::of_key(&[host; 32])
+}
+
+#[test]
+fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay_out() {
+    let terms = TokenTerms { expires: u64::MAX, ..terms(2) };
+    let key = |host: u16| -> PublicKey { std::array::from_fn(|at| host.to_be_bytes()[at % 2]) };
+    let mut ledger = Ledger::new(*ca().signing_key());
+    let decide = |ledger: &mut Ledger, decisions: Vec<Decision>| {
+        ledger.merge(&Vec::from_iter(decisions.into_iter().map(|one| one.sign(&ca(), CLUSTER))), |_| true);
+    };
+    let nickname = "x".repeat(4_000); // Fills the ledger with few hosts.
+    let is_thief = |host: u16| host % 4 == 1;
+    for host in 0..1_600 {
+        decide(&mut ledger, vec![Decision::Authorized { terms, host: key(host), nickname: nickname.clone() }]);
+        let lockout = if is_thief(host) { ledger.lockout(&key(host), &[terms]) } else { Vec::new() };
+        decide(&mut ledger, lockout);
+        if host % 50 == 0 {
+            let compaction = ledger.compaction(0, |other| *other != key(0));
+            decide(&mut ledger, compaction);
+        }
+        assert!(ledger.size < ledger::SIZE_LIMIT, "full after {host} hosts");
+    }
+    assert_eq!(ledger.authorizing_token(&key(0)), Some(terms.id));
+    assert_eq!(ledger.authorizing_token(&key(2)), None);
+    assert_eq!(ledger.admits(terms.id, &key(9_999)), Ok(()));
+    for thief in (0..1_600).filter(|host| is_thief(*host)).map(key) {
+        assert!(ledger.is_revoked(&thief) || ledger.admits(terms.id, &thief).is_err());
+    }
+}
+
 fn decision() -> impl Strategy<Value = Decision> {
-    (0..6, 0..4u32, 0..4u8, proptest::collection::btree_set(0..4u8, 0..4)).prop_map(
+    (0..7, 0..4u32, 0..4u8, proptest::collection::btree_set(0..4u8, 0..4)).prop_map(
         |(kind, serial, host, hosts)| {
             let token = terms(serial).id;
             match kind {
@@ -67,6 +99,7 @@ fn decision() -> impl Strategy<Value = Decision> {
                 1 => Decision::Closed { token, hosts: hosts.into_iter().map(|host| [host; 32]).collect() },
                 2 => Decision::Revoked { token, host: [host; 32], number: 1 },
                 3 => Decision::Spent { first: token, last: serial + u32::from(host / 2) },
+                4 => Decision::Excluded { token, hosts: hosts.iter().map(|host| name(*host)).collect() },
                 _ => Decision::Authorized { terms: terms(serial), host: [host; 32], nickname: String::new() },
             }
         },

@@ -1,5 +1,7 @@
 //! What an admin does: it issues and closes tokens, authorizes the hosts that have joined, and locks hosts out.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::Mesh;
@@ -12,6 +14,8 @@ use crate::peer::PeerName;
 
 /// How long an unused token is remembered after it has expired, in seconds.
 const UNUSED_LIFETIME: u64 = 24 * 3_600;
+/// How many of the hosts that have departed last keep their authorizations when room is short.
+const KEPT_DEPARTURES: usize = 1024;
 
 /// Why a router takes no decision about members. Nothing is changed then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -144,6 +148,10 @@ impl Mesh {
     }
 
     pub(super) fn authorize_tickets(&mut self, now: Instant) -> Vec<PeerName> {
+        // A fleet with one reusable token may never issue another, or lock a host out.
+        if self.membership.current().is_short_of_room() {
+            self.compact(now);
+        }
         let ledgers = self.membership.ledgers();
         let mut pending: Vec<_> = self.directory.records().map(|record| record.name).collect();
         pending
@@ -204,8 +212,11 @@ impl Mesh {
         let knows_all = self.records().all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
         let clock = if knows_all { self.unix_time(now).as_secs() } else { 0 };
         self.decide(|mesh, ledger| {
-            let is_gone =
-                |host: &PublicKey| knows_all && mesh.directory.last_record(PeerName::of_key(host)).is_none();
+            let recent = LazyCell::new(|| BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES)));
+            let is_gone = |host: &PublicKey| {
+                let name = PeerName::of_key(host);
+                knows_all && mesh.directory.last_record(name).is_none() && !recent.contains(&name)
+            };
             ledger.compaction(clock.saturating_sub(UNUSED_LIFETIME), is_gone)
         });
     }

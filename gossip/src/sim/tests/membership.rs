@@ -265,3 +265,42 @@ fn many_joins_and_removals_leave_the_state_bounded() {
     assert!(full(&sim, &[0, 1]));
     assert_eq!(refusal(&sim, first), Some(Refusal::Token(TokenRefusal::Revoked)));
 }
+
+#[test]
+fn a_fleet_replaces_its_hosts_with_one_token_and_no_manual_step() {
+    let mut sim = sim(9);
+    cluster(&mut sim, 1, 0);
+    let token = issue(&mut sim, 0, TokenOptions { ttl: Duration::from_hours(365 * 24), ..REUSABLE });
+    let resident = join(&mut sim, &token, &[0]);
+    power_off(&mut sim, resident);
+    let mut sizes = Vec::new();
+    let mut locked_out = Vec::new();
+    for count in 0..number("WEFT_FLEET", 600) {
+        let host = sim.add(NodeOptions { keyring: Keyring::new(public(SECRET)), ..only_towards(&[0]) });
+        sim.act(host, |mesh, now| mesh.join(&token, now)).unwrap();
+        let (name, deadline) = (sim.name(host), sim.now() + SECOND);
+        while sim.mesh(0).record(name).is_none() {
+            assert!(sim.now() < deadline, "host {count} is not admitted");
+            sim.step(sim.now() + MILLISECOND / 4);
+        }
+        let admission = sim.mesh(0).admission(sim.mesh(0).record(name).unwrap(), sim.now());
+        assert_eq!(admission, Ok(Admission::Authorized), "host {count}");
+        sim.kill(host);
+        // Most hosts end by `remove-after`, and the first ones by the remedy that `weft status` prints.
+        if count < 300 || count % 10 == 0 {
+            lock_out(&mut sim, 0, host);
+            locked_out.push(host);
+        } else {
+            sim.act(0, |mesh, now| mesh.remove(name, now));
+        }
+        sim.run_for(SECOND);
+        sizes.push(sim.mesh(0).percent_of_member_limit());
+    }
+    let largest = sizes.iter().max().unwrap();
+    println!("the decisions took at most {largest} % of their limit, and {:?} % at the end", sizes.last());
+    assert!(*largest <= 50);
+    [resident, locked_out[0]].into_iter().for_each(|node| sim.boot(node));
+    sim.run_for(30 * SECOND);
+    assert!(full(&sim, &[0, resident]));
+    assert_eq!(refusal(&sim, locked_out[0]), Some(Refusal::Token(TokenRefusal::Revoked)));
+}
