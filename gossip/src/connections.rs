@@ -66,6 +66,8 @@ pub(crate) enum Event {
     Observed(PeerName, IpAddr),
     /// A refusal has come with this decision, whose signature is not checked yet.
     Revocation(Box<SignedDecision>),
+    /// The router with this Noise key has refused this one as a clone. It may be no member.
+    CalledClone([u8; 32]),
     /// The first session with this peer has been established.
     Gained(PeerName),
     /// The last session with an established peer has ended.
@@ -167,14 +169,7 @@ impl Connections {
     /// Decrypts received bytes and queues the resulting messages as events. Pings are answered without an event.
     fn receive(&mut self, connection: ConnectionId, bytes: &[u8], now: Instant) {
         let Some(link) = self.links.get_mut(&connection) else {
-            if self
-                .connector
-                .receive(connection, bytes, &mut self.reports, now)
-                .is_some_and(|refusal| refusal.is_of_clone())
-            {
-                self.refused_as_clone();
-            }
-            return;
+            return self.connector.receive(connection, bytes, &mut self.reports, now);
         };
         link.liveness.heard(now);
         let (from, result) = (link.handle, link.session.handle_bytes(bytes));
@@ -303,7 +298,7 @@ impl Connections {
     }
 
     /// Handles a refusal as a clone. A router that other peers accept is the original, and ignores it.
-    fn refused_as_clone(&mut self) {
+    pub(crate) fn refused_as_clone(&mut self) {
         self.is_refused_as_clone |= self.peers.values().all(|peer| peer.reported.is_none());
     }
 

@@ -218,6 +218,7 @@ impl Mesh {
                 Event::Opened(session, local) => self.opened(session, local, now),
                 Event::Observed(peer, address) => self.observed(peer, address, now),
                 Event::Revocation(decision) => self.take_decisions(&[*decision], false),
+                Event::CalledClone(noise_key) => self.called_clone(&noise_key),
                 Event::NeedsResync(session) => self.resync(session, now),
                 Event::Gained(peer) => self.session_began(peer, now),
                 Event::Lost(peer) => self.session_ended(peer, now),

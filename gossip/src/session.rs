@@ -134,6 +134,8 @@ pub(crate) struct Session {
     pub(crate) version: u16,
     /// The session ID, the same on both sides; known after the handshake.
     pub(crate) id: u64,
+    /// The Noise key of a responder that has sent a refusal in place of its introduction.
+    pub(crate) refuser: Option<[u8; 32]>,
     /// Received bytes that cannot be processed yet. Deallocated when empty, because most sessions are idle.
     inbox: Vec<u8>,
     /// The reassembly buffer for a message of several chunks.
@@ -161,6 +163,7 @@ impl Session {
             state: State::Hello { seed: Box::new(seed), binding },
             version: 0,
             id: 0,
+            refuser: None,
             inbox: Vec::new(),
             partial: Vec::new(),
             outbox,
@@ -358,6 +361,7 @@ impl Session {
         match Message::decode(message) {
             Some(Message::Introduction(introduction)) => self.introduced(sealer, &key, introduction),
             Some(refusal @ Message::Refused(_)) => {
+                self.refuser = Some(key);
                 self.received.push_back(Received::Message(refusal));
                 Ok(())
             }

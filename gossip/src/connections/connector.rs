@@ -211,17 +211,9 @@ impl Connector {
         Some(id)
     }
 
-    /// Handles handshake bytes. The handshake ends with the peer's introduction or refusal. Returns the refusal
-    /// with which the peer has refused a dial, if it has.
-    pub(super) fn receive(
-        &mut self,
-        id: ConnectionId,
-        bytes: &[u8],
-        out: &mut Reports,
-        now: Instant,
-    ) -> Option<Refusal> {
-        let pending = self.handshakes.get_mut(&id)?;
-        let mut refused = None;
+    /// Handles handshake bytes. The handshake ends with the peer's introduction or refusal.
+    pub(super) fn receive(&mut self, id: ConnectionId, bytes: &[u8], out: &mut Reports, now: Instant) {
+        let Some(pending) = self.handshakes.get_mut(&id) else { return };
         let result = pending.session.handle_bytes(bytes);
         out.flush(id, &mut pending.session);
         match pending.session.poll_received() {
@@ -230,8 +222,9 @@ impl Connector {
                 out.events.push_back(Event::Introduced(id, Box::new(who)));
             }
             Some(Received::Message(Message::Refused(refusal))) => {
+                let accuser = pending.session.refuser.filter(|_| refusal.is_of_clone());
+                out.events.extend(accuser.map(Event::CalledClone));
                 self.handshake_ended(id, now);
-                refused = self.is_outbound(id).then(|| refusal.clone());
                 self.end_refused(id, &refusal, out, now);
             }
             Some(Received::Message(_) | Received::Unreadable) | None => {}
@@ -239,7 +232,6 @@ impl Connector {
         if let Err(error) = result {
             self.handshake_failed(id, &error, out, now);
         }
-        refused
     }
 
     /// Whether this router has dialled a connection that is still in its handshake.

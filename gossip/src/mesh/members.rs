@@ -153,6 +153,15 @@ impl Mesh {
         Ok(())
     }
 
+    /// Believes only a member that this router is a clone, because that stops its allocations. Any former member can
+    /// complete a handshake. A router that has never known a peer cannot tell the two apart.
+    pub(crate) fn called_clone(&mut self, noise_key: &[u8; 32]) {
+        let knows_none = self.directory.entries().all(|entry| entry.name() == self.me);
+        if knows_none || self.directory.records().any(|record| record.noise_key == *noise_key) {
+            self.connections.refused_as_clone();
+        }
+    }
+
     /// Joins the cluster of a member, if this router has none: tickets and authorizations count only in their cluster.
     fn follow_member(&mut self, who: &Introduction, now: Instant) {
         let Some(id) = who.cluster_id.filter(|_| self.cluster_id().is_none()) else { return };

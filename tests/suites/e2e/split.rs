@@ -98,6 +98,9 @@ fn a_router_launched_with_a_peer_of_another_cluster_names_it_and_joins_once_that
             reports_split(host)?;
             host.allocated("during-the-split")?;
         }
+        // Only the first has been told to dial. For the second, it is the word of a stranger.
+        ensure!(wait_problem(&hosts[0], Code::OtherCluster)?.is_error());
+        ensure!(!wait_problem(&hosts[1], Code::OtherCluster)?.is_error());
         hosts[1].expect(&["reset", "--yes"])?;
         hosts[1].process()?.wait(Duration::from_secs(10))?;
         hosts[1].launch(&[&first])?;

@@ -304,3 +304,17 @@ fn a_fleet_replaces_its_hosts_with_one_token_and_no_manual_step() {
     assert!(full(&sim, &[0, resident]));
     assert_eq!(refusal(&sim, locked_out[0]), Some(Refusal::Token(TokenRefusal::Revoked)));
 }
+
+#[test]
+fn only_a_member_can_tell_a_router_that_it_is_a_clone() {
+    let mut sim = sim(10);
+    cluster(&mut sim, 1, 2);
+    let [member, former] = [1, 2].map(|node| sim.mesh(node).own_record().noise_key);
+    lock_out(&mut sim, 0, 2);
+    power_off(&mut sim, 1);
+    sim.run_for(30 * SECOND);
+    for (accuser, is_believed) in [(former, false), (member, true)] {
+        sim.act(0, |mesh, _| mesh.called_clone(&accuser));
+        assert_eq!(sim.mesh(0).is_refused_as_clone(), is_believed);
+    }
+}

@@ -208,9 +208,12 @@ impl Network {
         let is_foreign = |view: &ConnectionView| {
             view.target && view.error.as_ref().map(dial_error) == Some(DialError::OtherCluster)
         };
-        if let Some(view) =
-            self.mesh.connections().find(is_foreign).filter(|_| problem.remedy.commands.is_empty())
-        {
+        let target = self.mesh.connections().find(is_foreign);
+        // A refusal comes before any proof of membership, so a former member could have made it up.
+        if foreign.is_empty() && target.is_none() {
+            problem.severity = Severity::Warning;
+        }
+        if let Some(view) = target.filter(|_| problem.remedy.commands.is_empty()) {
             problem.remedy.text += &self.unless_mistaken(&view.address);
         }
         Some(problem)
