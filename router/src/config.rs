@@ -68,6 +68,8 @@ pub struct Config {
     pub route_masquerade: bool,
     /// The IPAM range; `None` disables IPAM.
     pub range: Option<Ipv4Net>,
+    /// The range whose saved ring `range` may replace.
+    pub former_range: Option<Ipv4Net>,
     /// How container IPv6 addresses are derived from IPv4 addresses; `None` disables IPv6 for containers.
     pub ipv6: Option<Ipv6Addresses>,
     /// How many routers found a cluster.

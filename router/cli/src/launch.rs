@@ -151,6 +151,7 @@ fn config(launch: Launch, socket: PathBuf, secret: Option<String>) -> Result<(Co
         routed_subnets: launch.routed_subnets.iter().map(ipnet::IpNet::trunc).collect(),
         route_masquerade: !launch.no_route_masquerade,
         range: launch.range.0,
+        former_range: launch.former_range,
         ipv6: ipv6(launch.ipv6_prefix, launch.range)?,
         init: launch.init,
         remove_after: launch.remove_after.map(|after| after.0),

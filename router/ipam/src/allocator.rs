@@ -100,7 +100,7 @@ impl Allocator {
         }
     }
 
-    /// Restores the state of the previous run.
+    /// Restores the state of the previous run. A range that contains the saved one keeps the ring.
     ///
     /// # Errors
     /// Returns why all or part of the snapshot was discarded.
@@ -111,7 +111,8 @@ impl Allocator {
         saved.leases.iter().for_each(|(address, id)| self.pool.lease(id, *address));
         (self.election.cluster, self.election.range_changed) = (saved.cluster, saved.range_changed);
         saved.abandoned.iter().for_each(|address| self.pool.abandon((*address).into()));
-        if saved.range != self.config.range {
+        let is_widened = saved.range != self.config.range;
+        if !self.config.range.contains(&saved.range) || is_widened && saved.cluster.is_none() {
             self.election.range_changed |= saved.cluster.is_some();
             return Err(RestoreError::OtherRange { saved: saved.range, configured: self.config.range });
         }
@@ -121,6 +122,10 @@ impl Allocator {
         (self.election.vote, self.election.voters) = (saved.vote, saved.voters);
         self.ownership =
             saved.cluster.map(|cluster| Ownership::new(self.me, cluster, &saved.ring, &saved.declaration));
+        if let Some(ownership) = self.ownership.as_mut().filter(|_| is_widened) {
+            ownership.widen(saved.range.into(), self.config.range.into());
+            self.changes.must_save = true;
+        }
         self.refresh_pool();
         Ok(())
     }

@@ -92,10 +92,15 @@ impl Members {
     }
 
     /// Whether a router is known to have another address range or another cluster, so that it does not use our ring.
+    /// While a range is being widened, both ranges share the ring.
     pub(super) fn is_foreign(&self, name: PeerName, cluster: ClusterId) -> bool {
         self.all.get(&name).is_some_and(|member| {
             let summary = &member.entries.summary;
-            summary.range != self.range || summary.cluster.is_some() && !member.is_of(cluster)
+            if summary.cluster.is_none() {
+                return summary.range != self.range;
+            }
+            let is_nested = summary.range.contains(&self.range) || self.range.contains(&summary.range);
+            !is_nested || !member.is_of(cluster)
         })
     }
 

@@ -198,6 +198,19 @@ impl Ownership {
         taken.iter().map(|segment| segment.span.size()).sum()
     }
 
+    /// Takes the addresses that a wider range adds, if this router owns the first address of the old one. At most
+    /// one router finds that in its saved ring, because a grant is saved before it is published.
+    pub(super) fn widen(&mut self, old: Span, new: Span) {
+        if self.ring.owner_of(old.first()) != Some(self.me) {
+            return;
+        }
+        let below = old.first().checked_sub(1).and_then(|last| Span::new(new.first(), last));
+        let above = old.last().checked_add(1).and_then(|first| Span::new(first, new.last()));
+        for added in below.into_iter().chain(above) {
+            self.take_unowned(added);
+        }
+    }
+
     /// Updates the reminders. A segment becomes one as soon as no record lists it, because the routers that still
     /// remember it may lose their state next. It stays one until its owner confirms it.
     pub(super) fn update_reminders(&mut self, members: &Members) {

@@ -29,7 +29,25 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     store::identity(&config.state_dir).map_err(classify)?;
     let state = next_state(config, &store::load(&config.state_dir).map_err(classify)?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(check_range(config, state.ipam.map(|saved| saved.range)))
+    runtime.block_on(check_range(config, state.ipam.as_ref().map(|saved| saved.range)))?;
+    match state.ipam.filter(|saved| !saved.ring.is_empty()) {
+        Some(saved) => Ok(check_ring_is_kept(config, saved.range)?),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a range that would discard the ring of the `saved` one, unless the administrator has named that. In
+/// Kubernetes, the ConfigMap changes the range of all nodes, and the rollout's trial guards against a mistake.
+fn check_ring_is_kept(config: &Config, saved: Ipv4Net) -> Result<(), ConfigError> {
+    let is_kept = config.range.is_some_and(|range| range.contains(&saved));
+    if is_kept || config.managed || config.former_range == Some(saved) {
+        return Ok(());
+    }
+    let range = config.range.map_or_else(|| "none".to_owned(), |range| range.to_string());
+    Err(ConfigError(format!(
+        "this host allocates from {saved}, which the range {range} does not contain: set `range` to {saved}; to \
+         give that range up, set `former-range` to it on every host"
+    )))
 }
 
 fn classify(error: StoreError) -> anyhow::Error {

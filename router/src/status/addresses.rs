@@ -63,7 +63,7 @@ impl Overview<'_> {
             Obstacle::AwaitsRing(_) | Obstacle::AwaitsTargets { .. } => obstacle.to_string(),
         };
         match self.other_range() {
-            Some(peer) => format!("{reason}; {peer} is ignored because it uses another range"),
+            Some((peer, range)) => format!("{reason}; {peer} is ignored because it uses another range, {range}"),
             None => reason,
         }
     }
@@ -107,13 +107,13 @@ impl Overview<'_> {
         };
         // That peer may have the cluster, so nothing else is suggested.
         let same_range =
-            |peer| format!("give {} the value that {peer} has", self.settings.host.setting("range"));
+            |(peer, range)| format!("give {} the value that {peer} has, {range}", self.settings.host.setting("range"));
         (code, self.other_range().map_or(advice, same_range))
     }
 
-    /// Names a peer that IPAM ignores because it has another range.
-    fn other_range(&self) -> Option<String> {
-        self.allocator?.other_ranges().next().map(|(peer, _)| self.network.nickname(peer))
+    /// Names a peer that IPAM ignores, and its range.
+    fn other_range(&self) -> Option<(String, ipnet::Ipv4Net)> {
+        self.allocator?.other_ranges().next().map(|(peer, range)| (self.network.nickname(peer), range))
     }
 
     /// Reports the parts of the range that no reachable router can allocate from.

@@ -119,14 +119,40 @@ fn a_rolling_reset_leaves_a_cluster_that_gives_out_addresses() -> Result<()> {
 }
 
 #[test]
-fn another_range_at_restart_starts_a_new_ring_says_so_and_keeps_what_is_in_use_on_record() -> Result<()> {
+fn a_full_range_is_widened_one_host_at_a_time() -> Result<()> {
+    scenario(|fabric| {
+        let mut hosts = fabric.hosts(2)?;
+        host::cluster(&mut hosts, &["--range", "10.32.0.8/29"])?;
+        let mut addresses = std::collections::BTreeSet::new();
+        for number in 0..4 {
+            addresses.insert(hosts[1].allocated(&format!("old{number}"))?);
+        }
+        for host in hosts.iter_mut().rev() {
+            host.terminate()?;
+            host.launch(&["--range", "10.32.0.0/27"])?;
+            host.wait_ready()?;
+        }
+        for number in 0..20 {
+            ensure!(addresses.insert(hosts[number % 2].allocated(&format!("new{number}"))?), "a duplicate");
+        }
+        hosts[0].expect(&["status", "--wait=30s"]).map(drop)
+    })
+}
+
+#[test]
+fn another_range_is_refused_until_the_former_one_is_named_and_keeps_what_is_in_use_on_record() -> Result<()> {
     scenario(|fabric| {
         let mut host = fabric.host("host1")?;
         host.launch(&["--range", "10.32.0.0/24"])?;
         host.wait_ready()?;
         let old = host.allocated("old")?;
         host.terminate()?;
-        host.launch(&["--range", "10.50.0.0/24"])?;
+        let state = host.state_dir().display().to_string();
+        for range in ["10.50.0.0/24", "10.32.0.0/25", "none"] {
+            let refused = host.launch_refused(&["--state-dir", &state, "--range", range])?;
+            ensure!(refused.code == 2 && refused.stderr.contains("`former-range`"), "{refused:?}");
+        }
+        host.launch(&["--range", "10.50.0.0/24", "--former-range", "10.32.0.0/24"])?;
         let status = host.wait_ready()?;
         ensure!(status["ipam"]["range"] == "10.50.0.0/24", "{:#}", status["ipam"]);
         ensure!(status["ipam"]["used"] == 0, "{:#}", status["ipam"]);

@@ -170,9 +170,9 @@ fn another_range_and_back_gives_no_running_container_s_address_away() -> Result<
         host.wait_ready()?;
         let mut running = fabric.container("running")?;
         let address = host.attach(&mut running)?;
-        for range in ["10.78.0.0/16", "10.77.0.0/16"] {
+        for [former, range] in [["10.77.0.0/16", "10.78.0.0/16"], ["10.78.0.0/16", "10.77.0.0/16"]] {
             host.terminate()?;
-            host.launch(&["--range", range])?;
+            host.launch(&["--range", range, "--former-range", former])?;
             host.wait_ready()?;
             ensure!(
                 host.allocated(&format!("in {range}").replace(['/', ' '], "-"))? != address,

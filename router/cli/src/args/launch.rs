@@ -59,6 +59,9 @@ pub(crate) struct Launch {
     /// IPAM range for containers, the same on every host; 'none' disables IPAM
     #[arg(long, value_name = "CIDR", env = "WEFT_RANGE", default_value = "10.32.0.0/12")]
     pub range: Range,
+    /// Give up this range for a new one that does not contain it
+    #[arg(long, value_name = "CIDR", env = "WEFT_FORMER_RANGE")]
+    pub former_range: Option<ipnet::Ipv4Net>,
     /// Enable dual stack: a container's IPv6 address is this prefix plus its IPv4 address; the same on every host
     #[arg(long, value_name = "CIDR", env = "WEFT_IPV6_PREFIX", default_value = "none")]
     pub ipv6_prefix: Ipv6Prefix,

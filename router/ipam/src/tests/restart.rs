@@ -147,6 +147,25 @@ fn leases_survive_a_narrower_range_and_are_claimed_in_the_new_ring() {
 }
 
 #[test]
+fn a_wider_range_keeps_the_ring_and_adds_its_addresses() {
+    for seed in 0..10 {
+        let mut world = World::mesh(seed, 2, "10.32.0.32/27");
+        let kept = [0, 1].map(|at| world.get(at, "kept").unwrap());
+        for at in [0, 1] {
+            relaunch(&mut world, &[at], "10.32.0.0/25");
+            assert_eq!(world.hosts[at].discarded, None);
+            assert_eq!(world.get(at, "kept"), Ok(kept[at]));
+        }
+        let requests: Vec<u64> = (0..124).map(|at| world.allocate(at % 2, &format!("c{at}"))).collect();
+        for request in requests {
+            assert_eq!(world.outcome(request).err(), None, "seed {seed}");
+        }
+        world.run(2_000);
+        world.assert_agreement();
+    }
+}
+
+#[test]
 fn leases_survive_a_range_change_and_its_reversal() {
     for seed in 0..10 {
         let mut world = World::mesh(seed, 2, "10.32.0.0/26");

@@ -218,11 +218,11 @@ impl Cluster {
         }
     }
 
-    /// Whether something has happened after which the guarantee allows a duplicate. A changed range discards the ring.
+    /// Whether something has happened after which the guarantee allows a duplicate.
     fn is_excused(&self, state: &State) -> bool {
         let mut happened = self.events.iter().enumerate().filter(|(index, _)| state.has_happened(*index));
         happened.any(|(_, event)| {
-            matches!(event, Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_) | Event::Widen(_))
+            matches!(event, Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_))
         })
     }
 

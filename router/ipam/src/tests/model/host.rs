@@ -241,11 +241,8 @@ impl Host {
         }
         (self.range, self.incarnation) = (range, self.incarnation + 1);
         self.allocator = allocator(self.me, range, self.incarnation, self.now);
-        let is_changed = self.disk.range != range;
         match disk {
-            Disk::Intact => {
-                assert_eq!(self.allocator.restore(self.disk.clone()).is_err(), is_changed)
-            }
+            Disk::Intact => self.allocator.restore(self.disk.clone()).unwrap(),
             Disk::Backup => self.allocator.restore(Snapshot::clone(&self.backup)).unwrap(),
             Disk::Lost => {}
         }
