@@ -385,6 +385,7 @@ impl Node {
         self.handle_other_interfaces(&status.others);
         self.local.routes.follow_reach(&status.reach, &mut self.peers.network, now);
         self.local.vips.set_nics(status.nics.take(), status.check(Component::VipRules).err());
+        self.local.vips.set_written(&status.vips);
         let links = status.links.take();
         for (call, answer) in self.updates.applied(status, || self.local.policies.resolved().caveats()) {
             self.reply(call, answer, now);

@@ -97,6 +97,8 @@ pub(crate) struct VipController {
     nics: Option<Nics>,
     /// The error from writing the VIP rules to the kernel, if any.
     failure: Option<String>,
+    /// The VIPs whose rules are in the kernel.
+    written: BTreeSet<IpAddr>,
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
     has_policies: bool,
     is_locked_out: bool,
@@ -121,6 +123,7 @@ impl VipController {
             hosts: RemoteHosts::default(),
             nics: None,
             failure: None,
+            written: BTreeSet::new(),
             has_policies: false,
             is_locked_out: false,
             electors: BTreeMap::new(),
@@ -181,6 +184,12 @@ impl VipController {
     pub(crate) fn set_nics(&mut self, nics: Option<Nics>, failure: Option<String>) {
         self.outdated.everything |= nics != self.nics || failure != self.failure;
         (self.nics, self.failure) = (nics, failure);
+    }
+
+    /// Stores for which VIPs the reconciler has written the rules.
+    pub(crate) fn set_written(&mut self, written: &BTreeSet<IpAddr>) {
+        self.outdated.elections.extend(written.symmetric_difference(&self.written));
+        self.written.clone_from(written);
     }
 
     /// Sets whether this host has usable policies. Without them it owns no VIP.
@@ -314,6 +323,7 @@ impl VipController {
             mac: nic.mac,
             state: CandidateState::Probing,
             has_container: keeps || self.config.is_served(address, containers),
+            lacks_rules: !self.written.contains(&address),
         };
         if let Some(state) = self.ineligible_state(address, (name, nic, net)) {
             return Some(Candidate { state, ..own });

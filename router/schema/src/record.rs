@@ -296,6 +296,8 @@ pub struct Candidate {
     pub state: Option<CandidateState>,
     #[prost(bool, tag = "7")]
     pub has_container: bool,
+    #[prost(bool, tag = "8")]
+    pub lacks_rules: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Oneof)]

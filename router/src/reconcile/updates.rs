@@ -57,6 +57,8 @@ pub struct KernelStatus {
     pub others: SecondaryInterfaces,
     /// The host's NICs; `None` unless VIPs need them.
     pub nics: Option<Nics>,
+    /// The VIPs whose rules, and the policies of whose backends, are in the kernel.
+    pub vips: BTreeSet<IpAddr>,
     /// The host's addresses in the underlay; `None` until they have been read.
     pub underlay: Option<Vec<weft_fastpath::UnderlayAddress>>,
     /// How the host reaches each subnet that it announces.

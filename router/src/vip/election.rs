@@ -32,6 +32,8 @@ pub struct Candidate {
     pub state: CandidateState,
     /// Whether the host has a local backend for the VIP.
     pub has_container: bool,
+    /// Whether its kernel does not evaluate the policies of the VIP's backends yet. Their hosts do not trust it then.
+    pub lacks_rules: bool,
 }
 
 /// The election state of a candidate.
@@ -62,9 +64,9 @@ impl Candidate {
         if let CandidateState::InUse(mac) = self.state { Some(mac) } else { None }
     }
 
-    /// Whether the host may forward clients: it is eligible, and the VIP is not its own interface address.
+    /// Whether the host may forward clients: it is eligible, has its rules, and the VIP is not its own address.
     pub(super) fn forwards_clients(&self) -> bool {
-        self.is_eligible() && self.heard() != Some(self.mac)
+        self.is_eligible() && !self.lacks_rules && self.heard() != Some(self.mac)
     }
 
     /// Whether the candidate is eligible to own the VIP.

@@ -128,7 +128,7 @@ impl HostRecord {
             if let Some(wire::CandidateState::Owner(_)) = state {
                 state = Some(wire::CandidateState::InUse(mac));
             }
-            let vote = wire::Candidate { mac: self.bridge().octets().into(), state, has_container: false };
+            let vote = wire::Candidate { mac: self.bridge().octets().into(), state, ..Default::default() };
             self.votes.insert(id.to_vec(), vote);
         }
     }

@@ -188,7 +188,7 @@ fn vips(golden: &mut Golden) {
         ("candidate-in-use", CandidateState::InUse(MacAddr::new([2, 0, 0, 0, 0, 7]))),
         ("candidate-owner", CandidateState::Owner(3)),
     ] {
-        golden.entry(name, &vip, &Candidate { mac: MAC, state, has_container: true });
+        golden.entry(name, &vip, &Candidate { mac: MAC, state, has_container: true, lacks_rules: false });
     }
 }
 

@@ -75,6 +75,21 @@ fn a_host_without_policies_gives_up_its_vip_and_its_names_until_it_has_some() {
 }
 
 #[test]
+fn a_candidate_asks_for_the_trust_of_backends_only_once_its_kernel_has_their_policies() {
+    let mut bench = Bench::with(published());
+    backends_as_owner(&mut bench);
+    let lacks_rules = |bench: &Bench| {
+        let entries = &bench.node.peers.network.mesh.own_record().entries;
+        entries.get::<crate::vip::election::Candidate>(&VIP.into()).readable().unwrap().lacks_rules
+    };
+    assert!(lacks_rules(&bench));
+    bench.node.local.vips.set_written(&bench.node.desired_host().rules.vips.closed);
+    bench.node.handle_timeout(bench.now);
+    bench.quiet();
+    assert!(!lacks_rules(&bench));
+}
+
+#[test]
 fn other_hosts_send_no_client_to_a_closed_container_but_their_policies_still_select_it() {
     for (state, serving) in [(published(), 1), (without_policies(published()), 0)] {
         let first = Bench::with(state);

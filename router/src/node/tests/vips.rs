@@ -66,7 +66,7 @@ impl Peer {
             _ => (
                 Kind::Candidate,
                 vip,
-                schema::encode(&Candidate { mac, state, has_container: random.random() }),
+                schema::encode(&Candidate { mac, state, has_container: random.random(), lacks_rules: false }),
             ),
         };
         self.host.set(kind as u16, id, random.random_bool(0.7).then_some(value));

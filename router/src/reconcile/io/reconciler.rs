@@ -412,6 +412,9 @@ async fn apply(
     }
     if writes_tables {
         tables::grant_permits(fastpath, desired, status);
+        if status.check(Component::Policies).is_ok() {
+            status.vips.clone_from(&desired.local.rules.vips.closed);
+        }
     }
     routing::keep_guard(fastpath, desired, changed, &mut status.problems).await;
     correct_arp_caches(fastpath, desired, changed).await;

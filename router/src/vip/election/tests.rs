@@ -81,7 +81,7 @@ impl World {
 
     fn candidate(&self, host: usize) -> Option<Candidate> {
         let Host { elector, has_container, .. } = &self.hosts[host];
-        Some(Candidate { mac: mac(host), state: elector.as_ref()?.state(), has_container: *has_container })
+        Some(Candidate { mac: mac(host), state: elector.as_ref()?.state(), has_container: *has_container, lacks_rules: false })
     }
 
     fn run(&mut self, time: Duration) {
@@ -165,7 +165,7 @@ fn a_new_vip_is_taken_once_although_backends_are_advertised_late() {
     #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
     let start = Instant::now();
     let candidate =
-        |host, has_container| Candidate { mac: mac(host), state: CandidateState::Silent, has_container };
+        |host, has_container| Candidate { mac: mac(host), state: CandidateState::Silent, has_container, lacks_rules: false };
     let quorum = |host: usize, other_has_container| {
         let other = candidate(1 - host, other_has_container);
         Quorum::of(
