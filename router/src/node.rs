@@ -476,14 +476,14 @@ impl Node {
         }
     }
 
-    /// Recomputes names and policies. Returns whether a permit or the first route needs another pass.
+    /// Recomputes names and policies. Returns whether a permit, the first route or a VIP needs another pass.
     fn update_names_and_rules(&mut self) -> bool {
         let had_routes = self.local.has_routes();
         let changed = self.peers.network.distribute(&mut self.updates);
         self.take_peer_outputs();
         self.local.update_names(changed, &self.peers.network, &mut self.outputs);
         self.local.update_rules(&self.peers.network, &mut self.updates);
-        self.local.containers.has_serving_changed() || had_routes != self.local.has_routes()
+        self.local.containers.has_serving_changed() || had_routes != self.local.has_routes() || self.local.vips.needs_pass()
     }
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.

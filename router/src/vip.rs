@@ -102,6 +102,9 @@ pub(crate) struct VipController {
     /// Whether this host has usable policies. The hosts of remote backends rely on a VIP's owner to enforce them.
     has_policies: bool,
     is_locked_out: bool,
+    is_catching_up: bool,
+    /// The VIPs of which this host reaches no backend and no user.
+    unserved: BTreeSet<IpAddr>,
     electors: BTreeMap<IpAddr, (Binding, Elector)>,
     /// The owner of each VIP, as it was last logged.
     logged_owners: BTreeMap<IpAddr, PeerName>,
@@ -126,6 +129,8 @@ impl VipController {
             written: BTreeSet::new(),
             has_policies: false,
             is_locked_out: false,
+            is_catching_up: true,
+            unserved: BTreeSet::new(),
             electors: BTreeMap::new(),
             logged_owners: BTreeMap::new(),
             listeners: BTreeSet::new(),
@@ -227,6 +232,11 @@ impl VipController {
             self.timers.set(claim.address, Some(elector.due().unwrap_or(now)));
             self.outdated.elections.extend((elector.state() != before).then_some(claim.address));
         }
+    }
+
+    /// Whether an election has yet to see what the last plan has found.
+    pub(crate) fn needs_pass(&self) -> bool {
+        !self.outdated.elections.is_empty()
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -333,6 +343,7 @@ impl VipController {
         let mut elector = known.unwrap_or_else(|| Elector::new(nic.mac, nic.vips.contains(&address), now));
         let quorum = Quorum::of(address, &own, self.advertisements.voters(address));
         elector.set_quorum(quorum, self.config.has(address) && containers.host().is_gateway(), now);
+        elector.set_can_serve(!self.unserved.contains(&address), now);
         let state = elector.state();
         self.electors.insert(address, (binding, elector));
         Some(Candidate { state, ..own })

@@ -96,7 +96,7 @@ impl VipConfig {
         self.ports(address).any(|to| to.is_local)
     }
 
-    fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
+    pub(super) fn ports(&self, address: IpAddr) -> impl Iterator<Item = &Published> {
         self.ingress.iter().filter(move |((port, _), _)| port.ip() == address).map(|(_, to)| to)
     }
 

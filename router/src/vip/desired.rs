@@ -69,6 +69,8 @@ impl VipController {
     /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
     pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
         self.outdated.plan |= self.hosts.update(context.network);
+        self.outdated.plan |= self.is_catching_up != context.network.is_catching_up();
+        self.is_catching_up = context.network.is_catching_up();
         let elected = std::mem::take(&mut self.outdated.owners);
         if tracing::enabled!(tracing::Level::DEBUG) {
             elected.iter().for_each(|address| self.log_owner(*address, context.network));
@@ -77,11 +79,31 @@ impl VipController {
         if !std::mem::take(&mut self.outdated.plan) {
             return false;
         }
+        // Until the peers' records have arrived, backends only seem to be missing.
+        let judged = self.config.addresses().filter(|_| !self.is_catching_up);
+        let unserved: BTreeSet<IpAddr> = judged.filter(|vip| !self.can_serve(*vip, context)).collect();
+        self.outdated.elections.extend(unserved.symmetric_difference(&self.unserved));
+        self.unserved = unserved;
         let kernel = if self.is_watched() { self.kernel(context) } else { DesiredVips::default() };
         log_moves(&self.plan.kernel, &kernel);
         let has_egress_users = !self.config.egress_users(context.containers).is_empty();
         let plan = Plan { exemptions: self.exemptions(context), has_egress_users, kernel };
         std::mem::replace(&mut self.plan, plan) != self.plan
+    }
+
+    /// Whether frames from this host reach a backend or an egress user of a VIP.
+    fn can_serve(&self, vip: IpAddr, context: &PlanContext<'_>) -> bool {
+        let reaches_backend = |to: &Published| {
+            let mut elsewhere = context.names.called_elsewhere(&to.name);
+            context.containers.serving(&to.name).next().is_some()
+                || !to.is_local && elsewhere.any(|(_, one)| one.is_backend() && !one.named.unreachable)
+        };
+        let reaches = |peer| context.network.mesh.reaches(peer) || context.network.is_reached_by_kernel(peer);
+        // Only kube-proxy knows the pods of a service.
+        self.config.kubernetes.services.iter().any(|service| service.address == vip)
+            || self.config.ports(vip).any(reaches_backend)
+            || self.advertisements.egress_users(vip).any(|(peer, _)| reaches(peer))
+            || self.config.egress_users(context.containers).contains_key(&vip)
     }
 
     /// Logs the owner of a VIP, if it has changed.

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! After a partition heals, the owner with the higher *term* keeps the VIP. A term won with other candidates present
-//! beats one won alone. [`Elector`] is the state machine of one candidate, and [`Quorum`] summarises the others.
+//! beats one won alone. An owner that reaches no backend claims the lowest term, and a candidate that reaches one then
+//! takes the VIP. [`Elector`] is the state machine of one candidate, and [`Quorum`] summarises the others.
 
 mod elector;
 mod quorum;

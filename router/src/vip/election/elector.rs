@@ -36,6 +36,8 @@ const RIVALRY_LIMIT: u32 = 3;
 const FOUND: u32 = 1;
 const ALONE: u32 = 2;
 const WITNESSED: u32 = 3;
+/// The term of an owner that reaches no backend. It travels in claims on the LAN, so it needs no gossip.
+const STRANDED: u32 = 0;
 
 /// An effect that an [`Elector`] requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub struct Elector {
     quorum: Quorum,
     /// False while this candidate only probes, without competing for the VIP.
     may_own: bool,
+    /// Whether this host reaches a backend or a user of the VIP.
+    can_serve: bool,
     highest_term: u32,
     role: Role,
 }
@@ -67,6 +71,8 @@ enum Role {
 struct Standby {
     /// The MAC address that last answered for the VIP; `None` if nothing has answered since entering standby.
     heard: Option<MacAddr>,
+    /// Whether the last claim has said that the owner reaches no backend.
+    is_owner_stranded: bool,
     /// The number of probes sent since the last reply.
     probes: u32,
     /// The time of the last reply or probe; `None` before the first.
@@ -89,7 +95,7 @@ struct Ownership {
 
 impl Role {
     fn standby() -> Self {
-        Self::Standby(Standby { heard: None, probes: 0, last: None, entitled_since: None })
+        Self::Standby(Standby { heard: None, is_owner_stranded: false, probes: 0, last: None, entitled_since: None })
     }
 
     fn owner(term: u32, now: Instant) -> Self {
@@ -121,7 +127,7 @@ impl Elector {
     #[must_use]
     pub fn new(mac: MacAddr, has_address: bool, now: Instant) -> Self {
         let role = if has_address { Role::owner(FOUND, now) } else { Role::standby() };
-        Self { mac, quorum: Quorum::default(), may_own: false, highest_term: ALONE, role }
+        Self { mac, quorum: Quorum::default(), may_own: false, can_serve: true, highest_term: ALONE, role }
     }
 
     /// Returns the state to advertise.
@@ -157,6 +163,18 @@ impl Elector {
         self.note_entitlement(now);
     }
 
+    /// Sets whether this host reaches a backend. An owner that does not keeps the VIP until a host that does takes it.
+    pub fn set_can_serve(&mut self, can_serve: bool, now: Instant) {
+        self.can_serve = can_serve;
+        if let Role::Owner(ownership) = &mut self.role
+            && can_serve == (ownership.term == STRANDED)
+        {
+            ownership.term = if can_serve { FOUND } else { STRANDED };
+            ownership.claimed = None;
+        }
+        self.note_entitlement(now);
+    }
+
     /// Handles an ARP or NDP packet in which another NIC claims the VIP. `term` is set only if a Weft router sent it.
     pub fn handle_address_claim(&mut self, mac: MacAddr, term: Option<u32>, now: Instant) {
         if let Some(term) = term {
@@ -164,6 +182,10 @@ impl Elector {
         }
         match &mut self.role {
             Role::Standby(standby) => {
+                // The kernel's replies to probes have no term.
+                if term.is_some() || standby.heard != Some(mac) {
+                    standby.is_owner_stranded = term == Some(STRANDED);
+                }
                 (standby.heard, standby.probes, standby.last) = (Some(mac), 0, Some(now))
             }
             Role::Owner(ownership) => {
@@ -186,6 +208,9 @@ impl Elector {
         let (Role::Standby(standby), true) = (&self.role, self.may_own) else { return None };
         let owner = self.quorum.owner.map(|owner| owner.mac);
         if !standby.is_silent() {
+            if standby.is_owner_stranded && self.can_serve {
+                return Some(HANDOVER_DELAY + self.quorum.delay);
+            }
             return (self.quorum.is_preferred && standby.heard == owner).then_some(HANDOVER_DELAY);
         }
         // A host that has never received a reply from the advertised owner may itself be cut off from the LAN, so it
@@ -242,7 +267,7 @@ impl Elector {
         while self.due().is_none_or(|due| due <= now) {
             if self.takes_at().is_some_and(|at| at <= now) {
                 let term = if self.quorum.size == 0 { ALONE } else { self.next_term() };
-                self.role = Role::owner(term, now);
+                self.role = Role::owner(if self.can_serve { term } else { STRANDED }, now);
             }
             actions.extend(if self.is_owner() { self.claim(now) } else { self.probe(now) });
             self.note_entitlement(now);
@@ -275,7 +300,7 @@ impl Elector {
             return Vec::new();
         }
         let is_calm = ownership.announces_until <= now;
-        if is_calm && ownership.term < WITNESSED && self.quorum.has_witness {
+        if is_calm && self.can_serve && ownership.term < WITNESSED && self.quorum.has_witness {
             self.highest_term = self.highest_term.saturating_add(1);
             ownership.term = self.highest_term;
         }

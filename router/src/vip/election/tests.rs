@@ -206,6 +206,30 @@ fn nothing_moves_when_only_a_router_ends_or_only_the_mesh_is_cut() {
 }
 
 #[test]
+fn an_owner_without_a_backend_yields_to_a_host_that_reaches_one_and_otherwise_stays() {
+    for is_mesh_cut in [false, true] {
+        let mut world = World::new(3);
+        let owner = world.owners()[0];
+        let set_can_serve = |world: &mut World, host: usize, can_serve| {
+            world.hosts[host].elector.as_mut().unwrap().set_can_serve(can_serve, world.now);
+        };
+        world.hosts[owner].mesh = usize::from(is_mesh_cut);
+        (0..3).for_each(|host| set_can_serve(&mut world, host, false));
+        world.run(seconds(10));
+        assert_eq!((world.owners(), world.moves), (vec![owner], 0));
+
+        let heir = (owner + 1) % 3;
+        set_can_serve(&mut world, heir, true);
+        world.run(seconds(2));
+        assert_eq!(world.owners(), [heir]);
+        world.heal();
+        (0..3).for_each(|host| set_can_serve(&mut world, host, true));
+        world.run(seconds(10));
+        assert_eq!((world.owners(), world.moves), (vec![heir], 1));
+    }
+}
+
+#[test]
 fn the_address_stays_with_most_hosts_when_only_the_lan_is_cut() {
     let mut world = World::new(3);
     let owner = world.owners()[0];

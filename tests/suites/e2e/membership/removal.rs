@@ -201,6 +201,23 @@ fn a_removed_host_gives_up_its_vip_and_allocates_nothing() -> Result<()> {
 }
 
 #[test]
+fn a_host_that_is_shut_out_without_proof_yields_the_vip_that_it_cannot_serve() -> Result<()> {
+    scenario(|fabric| {
+        let [admin, member] = &cluster(fabric, "")?;
+        let has_vip = |host: &Server<'_>| Ok(host.shell("ip address")?.contains("10.99.0.50"));
+        let _old = member.attach("web")?;
+        admin.weft("publish 10.99.0.50:80 web:80")?;
+        deadline::until_true("host2 owns the VIP", SOON, || has_vip(member))?;
+        admin.shell("ip netns add new; ./weft attach --name web new")?;
+        member.weft("detach web")?;
+        admin.weft("secret rotate")?;
+        admin.weft("secret retire --force")?;
+        fabric.block_all_udp(admin.host(), member.host())?;
+        deadline::until_true("host1 takes the VIP", SOON, || Ok(has_vip(admin)? && !has_vip(member)?)).map(drop)
+    })
+}
+
+#[test]
 fn a_nickname_of_two_hosts_means_the_dead_one_only_for_a_removal() -> Result<()> {
     scenario(|fabric| {
         let [admin, member] = &cluster(fabric, "")?;
