@@ -24,4 +24,3 @@ networks:
     driver: weft
     ipam:
       driver: weft
-      config: [{subnet: 10.32.0.0/12}] # the --range of the routers

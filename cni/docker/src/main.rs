@@ -14,10 +14,10 @@
 mod driver;
 mod health;
 mod io;
+mod listed;
 mod members;
 mod messages;
 mod pool;
-mod pruned;
 mod sandboxes;
 
 use std::path::PathBuf;

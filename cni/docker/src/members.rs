@@ -4,9 +4,11 @@ mod image;
 mod options;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use weft_api::{
@@ -44,8 +46,6 @@ pub(crate) struct Network {
     containers: Option<BTreeMap<String, Connected>>,
     #[serde(rename = "IPAM", default)]
     ipam: Ipam,
-    #[serde(rename = "Labels")]
-    labels: Option<ContainerLabels>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -61,24 +61,16 @@ struct IpamPool {
     subnet: String,
     #[serde(rename = "IPRange")]
     ip_range: String,
+    #[serde(rename = "Gateway")]
+    gateway: String,
 }
 
 impl Network {
-    /// Returns the options of `docker network create` for this network; `None` if Compose creates it.
-    pub(crate) fn options(&self) -> Option<String> {
-        if self.labels.as_ref().is_some_and(|labels| labels.contains_key(PROJECT)) {
-            return None;
-        }
+    /// Returns the network's subnet. Of one without `--subnet`, Docker shows only the first address, as the gateway.
+    pub(crate) fn subnet(&self) -> Option<Ipv4Net> {
         let pool = self.ipam.pools.as_ref()?.first()?;
-        let mut options = Vec::new();
-        if pool.subnet != crate::pool::ANY_SUBNET {
-            options.extend(["--subnet", &pool.subnet]);
-        }
-        if !pool.ip_range.is_empty() {
-            options.extend(["--ip-range", &pool.ip_range]);
-        }
-        options.extend(self.is_internal.then_some("--internal"));
-        Some(options.join(" "))
+        let text = if pool.subnet == crate::pool::ANY_SUBNET { &pool.gateway } else { &pool.subnet };
+        text.parse().ok().or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))
     }
 
     /// Returns the subnets from which the network allocates addresses.

@@ -81,6 +81,8 @@ pub enum Response {
     RestrictedDns(std::collections::BTreeSet<String>),
     /// See [`DockerHeartbeat::namespaces`](crate::DockerHeartbeat::namespaces).
     DockerNamespaces(std::collections::BTreeMap<String, Vec<std::path::PathBuf>>),
+    /// See [`DockerHeartbeat::ports`](crate::DockerHeartbeat::ports).
+    DockerPorts(std::collections::BTreeMap<String, Vec<String>>),
 }
 
 /// The reply envelope on both sockets: a response or an error.

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 /// The message by which the router knows that the Docker plugin is running.
@@ -42,9 +43,27 @@ pub struct DockerHeartbeat {
     /// The names of the Weft networks of this host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
-    /// The Weft networks that a prune has removed, each with the options that create it again, separated by spaces.
+    /// The subnet of each Weft network, by its name. Without `--subnet`, Docker lists only its first address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub pruned: BTreeMap<String, String>,
+    pub subnets: BTreeMap<String, Ipv4Net>,
+    /// The containers that the router compares with its own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<DockerContainer>,
+}
+
+/// A container that belongs on a Weft network, or on a network that no longer exists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerContainer {
+    /// Docker's ID.
+    pub id: String,
+    /// Docker's name for it, without the slash.
+    pub name: String,
+    /// The name of that network.
+    pub network: String,
+    /// Whether it runs. A stopped container is listed only if its network is gone.
+    pub is_running: bool,
+    /// The `netns` of the attachment for its endpoint; `None` if Docker has no endpoint for it.
+    pub netns: Option<String>,
 }
 
 /// An option of a Docker container that does not work on a Weft network.

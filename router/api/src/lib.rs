@@ -60,7 +60,7 @@ pub use client::{CALL_PATH, Client, attach_socket};
 pub use cni::{
     CniAdd, CniAttached, CniLease, CniName, CniRoute, PendingOperation, PodName, pending_directory,
 };
-pub use docker::{DockerHeartbeat, IgnoredOption, StoppedContainer};
+pub use docker::{DockerContainer, DockerHeartbeat, IgnoredOption, StoppedContainer};
 pub use entries::{EntryState, ListedEntry};
 pub use error::{ApiError, ErrorCode};
 pub use lan::{

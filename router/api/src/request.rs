@@ -161,6 +161,9 @@ pub enum Request {
     /// The network namespaces of the Docker containers; answered with `Response::DockerNamespaces`.
     #[serde(deserialize_with = "no_fields")]
     DockerNamespaces,
+    /// The ports that Docker publishes; answered with `Response::DockerPorts`.
+    #[serde(deserialize_with = "no_fields")]
+    DockerPorts,
     /// Give the host an address on the bridge; answered with `Response::Addresses`.
     Expose {
         /// The address with its prefix length; by default the router allocates one.

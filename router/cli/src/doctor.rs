@@ -32,6 +32,7 @@ pub(super) fn run(
         // Send the test packets first. If a new firewall rule drops them, the router has time to detect that rule
         // before its own checks are requested.
         tried = packets::lines(&context.client, &status, outside);
+        tried.extend(crate::setup::docker_without_plugin(context));
         // This makes the router read sleeve's drop counters, which its checks use.
         crate::status::get(context)?;
         nickname = status.peer.nickname;

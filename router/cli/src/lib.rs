@@ -142,6 +142,7 @@ impl Context<'_> {
             | Response::Removed { .. }
             | Response::PeerName(_)
             | Response::DockerNamespaces(_)
+            | Response::DockerPorts(_)
             | Response::Stopped(_)
             | Response::RestrictedDns(_)
             | Response::CniAttached(_) => Err(CliError::Unexpected),

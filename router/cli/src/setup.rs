@@ -26,7 +26,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, Remedy, Request};
+use weft_api::{Command, Finding, Remedy, Request};
 use weft_gossip::Keyring;
 use weft_router::config::{ConfigError, parse_keyring};
 use weft_router::daemon;
@@ -212,6 +212,15 @@ pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
         return None;
     }
     Service::new(&host, &context.socket).ok()?.last_failure()
+}
+
+/// Notes a Docker that was installed after `weft init` or `weft join`. The router hears of Docker only by the plugin.
+pub(super) fn docker_without_plugin(context: &Context<'_>) -> Option<Finding> {
+    let host = Host::read(context.config.as_deref()).ok().filter(|host| host.is_default() && host.is_configured())?;
+    Docker::find()?;
+    let is_running = Service::new(&host, &context.socket).ok()?.is_plugin_running();
+    let reason = "Docker runs without Weft's plugin; `weft init` sets it up";
+    (!is_running).then(|| Finding::skipped("docker", reason))
 }
 
 /// Checks that the user of the systemd service can read the files that root can.
@@ -403,7 +412,7 @@ fn set_up_docker(
     if !docker.has_gateway_bridge()? {
         installed.create(Path::new(OWNS_GATEWAY_BRIDGE), std::io::empty(), 0o644)?;
     }
-    if docker.create_network(&range.to_string())? {
+    if docker.create_network(range)? {
         changes.push(format!("created the Docker network '{}'", docker::NETWORK));
     }
     Ok(format!("Docker can use the network '{}'", docker::NETWORK))

@@ -189,8 +189,14 @@ codes! {
     DockerPluginDown = "docker-plugin-down" [commands],
     /// `weft-docker` cannot use Docker's API, so the names and labels of containers may be stale.
     DockerUnreachable = "docker-unreachable" [],
-    /// `weft-docker` runs, but Docker has no Weft network, or has pruned one.
+    /// `weft-docker` runs, but Docker has no Weft network, or has lost that of a stopped container.
     DockerNetworkMissing = "docker-network-missing" [commands],
+    /// A Weft network of Docker has a subnet outside the router's range, so no container starts on it.
+    DockerNetworkStale = "docker-network-stale" [],
+    /// A Docker container runs without its Weft network, as after `weft reset` or `weft uninstall`.
+    DockerContainerDetached = "docker-container-detached" [],
+    /// A port that Docker publishes misses its server, which listens only on another address of the container.
+    PublishedPortMissed = "published-port-missed" [doctor],
     /// Docker has accepted an option of a container that does not work on a Weft network.
     DockerOptionIgnored = "docker-option-ignored" [],
     /// Docker containers were started without the router's DNS server. That is harmless if `daemon.json` sets it.
@@ -199,7 +205,7 @@ codes! {
     NameUnusable = "name-unusable" [],
     /// The resolver of Docker or Podman answers before Weft's, with the wrong container or with none.
     NameShadowed = "name-shadowed" [],
-    /// Docker answers a name with the replicas of this host alone. That is harmless unless a program needs all.
+    /// Several projects have a name, and Docker answers it with the one that runs on this host.
     NamePartial = "name-partial" [doctor],
     /// A Docker container has a static address from which Weft also allocates, so it may not start after a reboot.
     StaticAddressUnprotected = "static-address-unprotected" [],

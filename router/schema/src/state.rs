@@ -188,8 +188,7 @@ pub struct HostState {
     pub mtu: Option<u32>,
     #[prost(message, repeated, tag = "52")]
     pub stopped: Vec<StoppedContainer>,
-    #[prost(btree_map = "string, string", tag = "53")]
-    pub pruned_networks: BTreeMap<String, String>,
+    // 53 is reserved.
     #[prost(bool, tag = "54")]
     pub is_hidden: bool,
 }

@@ -2,6 +2,8 @@
 //!
 //! The router cannot probe the plugin's socket, which only root may open and which may be in another mount namespace.
 
+mod comparison;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -16,15 +18,12 @@ use super::attachments::Attachment;
 
 /// How long the plugin may be silent. This outlasts a restart by systemd, and a stall on a busy host.
 const TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
-/// How long Docker may lack a Weft network. `weft init` creates one just after it has started the plugin.
-const NETWORK_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(3);
+/// How long Docker and the router may differ. They do while a container stops, until the plugin's next scan.
+const DIFFERENCE_TIMEOUT: Duration = DockerHeartbeat::INTERVAL.saturating_mul(5);
 /// The most containers that a message names.
 const NAMED: usize = 5;
-/// The most pruned networks that are remembered.
-const PRUNED_LIMIT: usize = 16;
 
 const PLUGIN: &str = "weft-docker";
-const CREATE: &str = "docker network create -d weft --ipam-driver weft";
 
 /// What the router knows about the Docker plugin.
 #[derive(Debug)]
@@ -33,13 +32,13 @@ pub(crate) struct DockerPlugin {
     last: Option<DockerHeartbeat>,
     /// When it arrived, or else when the router started.
     since: Instant,
-    /// Since when Docker answers and has no Weft network.
-    without_network_since: Option<Instant>,
+    /// The differences between Docker and the router, each with the time at which it was first seen.
+    differences: Vec<(Problem, Instant)>,
 }
 
 impl DockerPlugin {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { last: None, since: now, without_network_since: None }
+        Self { last: None, since: now, differences: Vec::new() }
     }
 
     pub(crate) fn handle_heartbeat(
@@ -49,18 +48,25 @@ impl DockerPlugin {
         now: Instant,
     ) {
         if let Some(has_networks) = heartbeat.has_networks {
-            containers.edit_host(|host| {
-                host.has_docker_networks = has_networks;
-                host.pruned_networks.extend(heartbeat.pruned.clone());
-                host.pruned_networks.retain(|name, _| !heartbeat.networks.contains(name));
-                while host.pruned_networks.len() > PRUNED_LIMIT {
-                    host.pruned_networks.pop_first();
-                }
-            });
+            containers.edit_host(|host| host.has_docker_networks = has_networks);
         }
-        let lacks_network = heartbeat.has_networks == Some(false) && heartbeat.error.is_none();
-        let without_network_since = lacks_network.then(|| self.without_network_since.unwrap_or(now));
-        *self = Self { last: Some(heartbeat.clone()), since: now, without_network_since };
+        let first_seen = |problem: Problem| {
+            let known = self.differences.iter().find(|(known, _)| *known == problem);
+            (problem, known.map_or(now, |(_, since)| *since))
+        };
+        let differences = comparison::compare(heartbeat, containers).into_iter().map(first_seen).collect();
+        *self = Self { last: Some(heartbeat.clone()), since: now, differences };
+    }
+
+    /// Reports where Docker's networks and containers differ from the router's.
+    pub(crate) fn differences(&self) -> impl Iterator<Item = Problem> {
+        let lasting = self.differences.iter().filter(|(_, since)| *since + DIFFERENCE_TIMEOUT <= self.since);
+        lasting.map(|(problem, _)| problem.clone())
+    }
+
+    /// Returns the ports that Docker publishes, by the id of the attachment.
+    pub(crate) fn ports(&self) -> BTreeMap<String, Vec<String>> {
+        self.last.as_ref().map(|last| last.ports.clone()).unwrap_or_default()
     }
 
     /// Returns the paths of each container's network namespace, by the id of its attachment.
@@ -91,22 +97,6 @@ impl DockerPlugin {
                 "weft-docker is not responding: Docker cannot start containers on Weft networks, and those that stop \
                  keep their names",
                 restart(host),
-            ));
-        }
-        let pruned = &containers.host().pruned_networks;
-        if !pruned.is_empty() && self.last.as_ref()?.error.is_none() {
-            return Some(pruned_networks(pruned, host));
-        }
-        let lacks_network = self
-            .without_network_since
-            .is_some_and(|since| now.saturating_duration_since(since) >= NETWORK_TIMEOUT);
-        if let Some(range) = containers.settings.range.filter(|_| lacks_network) {
-            let create = format!("{CREATE} --subnet {range} weft");
-            return Some(Finding::warning(
-                Code::DockerNetworkMissing,
-                PLUGIN,
-                "Docker has no Weft network, so its containers cannot reach those of other hosts",
-                Remedy::new("create one").with(host.run(create.split(' '))),
             ));
         }
         Some(match &self.last.as_ref()?.error {
@@ -199,20 +189,6 @@ fn unprotected_address(
         "another container can take the static address {address} while {name} is stopped, as at a reboot"
     );
     Some(Problem::warning(Code::StaticAddressUnprotected, name, message, remedy))
-}
-
-/// Reports the networks that a prune has removed, given by name and options.
-fn pruned_networks(pruned: &BTreeMap<String, String>, host: &Host) -> Finding {
-    let names = Vec::from_iter(pruned.keys().cloned()).join(", ");
-    let mut remedy =
-        Remedy::new("create each again; then remove with `docker network rm` what you no longer need");
-    for (name, options) in pruned {
-        remedy =
-            remedy.with(host.run(CREATE.split(' ').chain(options.split_whitespace()).chain([name.as_str()])));
-    }
-    let message =
-        format!("Docker has pruned these Weft networks, so no container can start on them: {names}");
-    Finding::warning(Code::DockerNetworkMissing, names, message, remedy)
 }
 
 /// Says how to start the plugin again.

@@ -28,12 +28,9 @@ pub(crate) fn problems(index: &NameIndex, containers: &Containers) -> Vec<Proble
     aliases.chain(shadowed).take(REPORT_LIMIT).collect()
 }
 
-/// Reports the names of which Docker knows only some containers. Most clients are content with those.
-pub(crate) fn partial_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
-    queries(index, containers)
-        .iter()
-        .filter_map(|query| query.partial().or_else(|| query.ambiguous()))
-        .collect()
+/// Reports the names that several projects have, and that Docker answers with the local one.
+pub(crate) fn ambiguous_answers(index: &NameIndex, containers: &Containers) -> Vec<Problem> {
+    queries(index, containers).iter().filter_map(Query::ambiguous).collect()
 }
 
 /// Reports the Podman containers that are also on a bridge network, whose resolver may be asked instead of ours.
@@ -218,27 +215,5 @@ impl Query<'_> {
             ),
             format!("from outside its project, {}", self.advice(local)),
         ))
-    }
-
-    /// Reports local replicas that hide the others.
-    fn partial(&self) -> Option<Problem> {
-        let Self { name, network, .. } = self;
-        self.answer.iter().find_map(|local| {
-            let replicas = local.scope().resolve(name, self.index)?;
-            let known = replicas.iter().filter(|replica| self.answer.contains(replica)).count();
-            (1..replicas.len()).contains(&known).then(|| {
-                Problem::warning(
-                    Code::NamePartial,
-                    full_name(name, local.namespace()),
-                    format!(
-                        "for {} and its neighbours on the network {network}, Docker resolves {name} to only {known} \
-                         of {} containers",
-                        shown(local),
-                        replicas.len()
-                    ),
-                    format!("if a program must find all of them, {}", self.advice(local)),
-                )
-            })
-        })
     }
 }

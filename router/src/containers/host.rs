@@ -37,8 +37,6 @@ pub struct HostState {
     pub to_replace: Vec<Ipv4Net>,
     /// Whether Docker had a Weft network when `weft-docker` last reported. The plugin is then expected after a reboot.
     pub has_docker_networks: bool,
-    /// See [`weft_api::DockerHeartbeat::pruned`]. A network stays here until Docker has it again.
-    pub pruned_networks: BTreeMap<String, String>,
     /// The containers that get their addresses again, in the order in which they stopped.
     pub stopped: Vec<StoppedContainer>,
     /// The cluster's MTU in bytes; `None` until the router is a member of a cluster.

@@ -109,6 +109,7 @@ impl Calls<'_> {
             Request::Register { id, registration } => self.register(id, registration),
             Request::DockerHeartbeat(heartbeat) => Ok(self.note_docker_plugin(heartbeat)),
             Request::DockerNamespaces => Ok(Now(Response::DockerNamespaces(self.local.docker.namespaces()))),
+            Request::DockerPorts => Ok(Now(Response::DockerPorts(self.local.docker.ports()))),
             Request::CniDel(name) => Ok(self.detach_pod(&name.clone().into())),
             Request::CniCheck(name) => Ok(Now(self.local.containers.check(&name.clone().into())?)),
             Request::CniGc { network, valid } => Ok(self.collect_garbage(network, valid)),

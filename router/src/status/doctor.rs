@@ -23,8 +23,8 @@ const KUBE_SILENCE: Duration = Duration::from_secs(45);
 impl Overview<'_> {
     /// Returns the health checks, and the warnings that `weft status` omits because they are often harmless.
     pub(crate) fn doctor(&self) -> Diagnosis {
-        let partial = docker_dns::partial_answers(self.names, self.containers);
-        let warnings = self.docker.without_dns(self.containers).into_iter().chain(partial);
+        let ambiguous = docker_dns::ambiguous_answers(self.names, self.containers);
+        let warnings = self.docker.without_dns(self.containers).into_iter().chain(ambiguous);
         Diagnosis::new(
             self.health().into_iter().chain(warnings.filter(|_| self.answers_names()).map(Finding::from)),
             &self.settings.nickname,
@@ -65,6 +65,7 @@ impl Overview<'_> {
         lines.extend(self.observed.reload_problem.clone().map(Finding::from));
         lines.extend(self.containers.duplicate_problems(self.network, is_full).map(Finding::from));
         lines.extend(self.docker.line(self.containers, &self.settings.host, self.now));
+        lines.extend(self.docker.differences().map(Finding::from));
         lines.extend(self.docker.container_problems(self.containers).into_iter().map(Finding::from));
         let others = self.policies.other_interfaces();
         lines.extend(docker_dns::second_resolvers(self.containers, others).into_iter().map(Finding::from));

@@ -1,5 +1,6 @@
 //! Docker's containers on two hosts: one network, names, restarts, and nothing left at the end.
 
+mod comparison;
 mod differential;
 mod options;
 mod restarts;

@@ -17,6 +17,7 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout};
 use weft_api::StoppedContainer;
 
+use crate::listed::Listed;
 use crate::members::{Container, Image, Network};
 
 /// Request timeout. Docker blocks inspect requests for a container while it is starting.
@@ -40,7 +41,7 @@ const EVENTS: [&str; 11] = [
     "pause",
     "unpause",
     "kill",
-    "prune",
+    "die",
 ];
 
 /// Docker's configuration file.
@@ -71,9 +72,7 @@ pub(crate) struct Events {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Event {
-    #[serde(rename = "Type")]
-    kind: String,
-    pub(crate) action: String,
+    action: String,
     actor: Actor,
 }
 
@@ -98,11 +97,6 @@ impl Event {
         self.actor.attributes.get("container").filter(|_| is_connection).unwrap_or(&self.actor.id)
     }
 
-    /// The name of the network, if the event is about networks. It is empty for a prune.
-    pub(crate) fn network(&self) -> Option<&str> {
-        (self.kind == "network").then(|| self.actor.attributes.get("name").map_or("", String::as_str))
-    }
-
     /// The signal that Docker has sent to the container, if this is a `kill` event.
     pub(crate) fn signal(&self) -> Option<i32> {
         self.actor.attributes.get("signal").filter(|_| self.action == "kill")?.parse().ok()
@@ -124,13 +118,6 @@ impl Events {
     }
 }
 
-/// An item of Docker's list of containers.
-#[derive(Deserialize)]
-struct Listed {
-    #[serde(rename = "Id")]
-    id: String,
-}
-
 impl Docker {
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self { socket }
@@ -149,6 +136,11 @@ impl Docker {
         let networks: Vec<Network> = self.read("/networks").await?;
         let paths: Vec<String> = networks.iter().map(|network| format!("/networks/{}", network.id)).collect();
         try_join_all(paths.iter().map(|path| self.read(path))).await
+    }
+
+    /// Lists all containers, also the stopped ones.
+    pub(crate) async fn containers(&self) -> Result<Vec<Listed>> {
+        self.read("/containers/json?all=1").await
     }
 
     pub(crate) async fn container(&self, id: &str) -> Result<Container> {

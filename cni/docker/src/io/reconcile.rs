@@ -23,7 +23,6 @@ use super::docker::{Docker, Event, has_default_dns};
 use super::host::Host;
 use super::resolver::{Redirects, Resolver};
 use crate::members::{Container, Members, Neighbours, Network, Unlisted, members, outsiders};
-use crate::pruned::Pruned;
 
 /// Retry interval while Docker or the router is down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +104,6 @@ pub(crate) struct Reconciler {
     unchanged: RefCell<BTreeSet<String>>,
     /// The names of the internal networks.
     internal: RefCell<BTreeSet<String>>,
-    pruned: RefCell<Pruned>,
     needs_scan: Notify,
 }
 
@@ -120,7 +118,6 @@ impl Reconciler {
             outsiders: RefCell::default(),
             unchanged: RefCell::default(),
             internal: RefCell::default(),
-            pruned: RefCell::default(),
             needs_scan: Notify::new(),
         }
     }
@@ -150,14 +147,6 @@ impl Reconciler {
         loop {
             let event = events.next().await?;
             self.note_stop(&event).await;
-            if let Some(name) = event.network() {
-                self.pruned.borrow_mut().handle_event(
-                    &event.action,
-                    event.subject(),
-                    name,
-                    Instant::now().into_std(),
-                );
-            }
             self.unchanged.borrow_mut().remove(event.container());
             self.needs_scan.notify_one();
         }
@@ -224,7 +213,9 @@ impl Reconciler {
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let ours = networks.iter().filter(|network| network.driver == self.driver);
         let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
-        ours.clone().for_each(|network| self.pruned.borrow_mut().handle_listed(network));
+        let subnets = ours.clone().filter_map(|network| Some((network.name.clone(), network.subnet()?))).collect();
+        let listed = self.docker.containers().await?;
+        let containers = listed.iter().filter_map(|one| one.to_compare(&networks, &self.driver)).collect();
         let pools = ours.flat_map(Network::pools).cloned().collect();
         let internal = networks.iter().filter(|network| network.is_internal);
         self.internal.replace(internal.map(|network| network.name.clone()).collect());
@@ -233,13 +224,12 @@ impl Reconciler {
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
         self.inspect_outsiders(&outsiders).await;
-        let mut heartbeat = DockerHeartbeat { has_networks, pools, ..self.container_findings().await };
+        let mut heartbeat = DockerHeartbeat { has_networks, pools, subnets, containers, ..self.container_findings().await };
         for (name, ignored) in self.outsiders.borrow().values().filter_map(|one| one.left_out(&weft_networks))
         {
             heartbeat.ignored_options.insert(name, vec![ignored]);
         }
         heartbeat.networks = weft_networks;
-        heartbeat.pruned.clone_from(&self.pruned.borrow().networks);
         let resolvers = self.host_resolvers(&attachments).await;
         self.findings.send_replace(Findings { heartbeat, resolvers });
         for netns in unlisted.update(&attachments, &members, Instant::now().into_std()) {

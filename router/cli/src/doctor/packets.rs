@@ -3,6 +3,7 @@
 //! The checks run concurrently, so they take about one timeout in total even if all of them fail.
 
 mod docker;
+mod published;
 
 use std::{
     collections::BTreeMap,
@@ -46,6 +47,7 @@ pub(super) fn lines(client: &Client, status: &Status, outside: Option<Ipv4Addr>)
         vec![Finding::skipped("packets", format!("no test packets sent: {reason}"))]
     });
     lines.extend(outside.and_then(|target| docker::outside(client, status, target)));
+    lines.extend(published::missed_ports(client, status));
     lines
 }
 

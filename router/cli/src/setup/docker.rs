@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use ipnet::Ipv4Net;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -36,6 +37,8 @@ pub(super) struct Network {
     id: String,
     pub(super) name: String,
     driver: String,
+    #[serde(rename = "IPAM", default)]
+    ipam: Value,
     /// The connected containers. Docker leaves this out of the list of all networks.
     #[serde(default)]
     containers: Option<BTreeMap<String, Container>>,
@@ -61,13 +64,18 @@ impl Docker {
     }
 
     /// Creates [`NETWORK`] for the whole IPAM range, unless it exists. Returns whether it is new.
-    pub(super) fn create_network(&self, range: &str) -> Result<bool> {
+    pub(super) fn create_network(&self, range: Ipv4Net) -> Result<bool> {
         if let Some(found) = self.list()?.into_iter().find(|network| network.name == NETWORK) {
             ensure!(
                 found.driver == DRIVER,
                 "Docker has a network '{NETWORK}' with the driver {}",
                 found.driver
             );
+            let subnet = found.ipam["Config"][0]["Subnet"].as_str().and_then(|text| text.parse::<Ipv4Net>().ok());
+            // A network without `--subnet` is listed with 0.0.0.0/0.
+            if let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() > 0 && !range.contains(subnet)) {
+                bail!("its network '{NETWORK}' has the subnet {subnet}, outside the range: run `docker network rm {NETWORK}`");
+            }
             return Ok(false);
         }
         let ipam = json!({"Driver": DRIVER, "Config": [{"Subnet": range}]});

@@ -177,10 +177,11 @@ fn compare(all: &[Drawn], bridge: &Side, weft: &Side, hosts: &[Host]) -> Result<
                 let found = weft.resolve(at, &query)?;
                 let local: Set =
                     on_bridge.iter().copied().filter(|other| all[*other].host == client.host).collect();
+                // The guide says that Docker answers with the local replicas, if there are any.
                 let is_right = if local.is_empty() || query.ends_with(".weft.internal") {
                     found == expected
                 } else {
-                    found == local && (found == on_bridge || found == expected || is_reported)
+                    found == local && (found == on_bridge || found.is_subset(&expected) || is_reported)
                 };
                 ensure!(
                     is_right,

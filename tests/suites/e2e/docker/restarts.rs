@@ -67,7 +67,6 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
             docker.wait()?;
             docker.expect(&[&CREATE[..], &["--subnet", "10.32.0.0/12"]].concat())?;
         }
-        words(&dockers[1], "network create -d weft --ipam-driver weft --internal spare")?;
         words(&dockers[1], &format!("{RUN} --name vault --network-alias store {IMAGE} {SERVER}"))?;
         apply(fabric, &hosts[0], POLICY)?;
         for name in ["one", "two"] {
@@ -79,8 +78,6 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
         let (vault, _) = enter(&dockers[1], "vault")?;
         nginx_serves_after_its_upstreams_have_restarted(fabric, &dockers, &vault)?;
 
-        let partial = wait_problem(&hosts[1], Code::NamePartial)?;
-        ensure!(partial.message.contains("vault") && partial.remedy.text.ends_with(" store.weft.internal"));
         ensure!(ask_docker(&vault, "store.weft.internal")?.len() == 3);
 
         // The address outlasts the router and the plugin, and a new container passes it by.
@@ -94,13 +91,7 @@ fn a_restarted_container_keeps_its_address_and_a_stranger_gets_nothing_of_it() -
         words(&dockers[0], "start two")?;
         ensure!(enter(&dockers[0], "two")?.1 == before, "two has lost {before}");
 
-        a_stranger_continues_no_flow(&dockers)?;
-
-        words(&dockers[1], "network prune --force")?;
-        install_commands(&hosts[1], &dockers[1])?;
-        ensure!(follow_remedy(&hosts[1], Code::DockerNetworkMissing)?.subject == "spare");
-        ensure!(words(&dockers[1], "network inspect -f {{.Internal}} spare")? == "true");
-        Ok(())
+        a_stranger_continues_no_flow(&dockers)
     })
 }
 

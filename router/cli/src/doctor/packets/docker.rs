@@ -52,13 +52,22 @@ pub(super) fn outside(client: &Client, status: &Status, target: Ipv4Addr) -> Opt
 
 /// Opens a socket in the network namespace at `path`, if that is the attachment's and has a route to `target`.
 fn open_inside(path: &Path, attachment: &Attachment, target: Ipv4Addr) -> Option<Pinger> {
-    let open = || {
-        setns(File::open(path).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
-        UdpSocket::bind((attachment.addresses.first()?.addr(), 0))
-            .ok()?
-            .connect((target, probe::PORT))
-            .ok()?;
+    inside(path, attachment, |socket| {
+        socket.connect((target, probe::PORT)).ok()?;
         Pinger::new().ok()
+    })
+}
+
+/// Runs `work` in the network namespace at `path`, with a socket at the attachment's address. Returns `None` if the
+/// namespace lacks that address, as when the path has a reused PID.
+pub(super) fn inside<T: Send>(
+    path: &Path,
+    attachment: &Attachment,
+    work: impl FnOnce(UdpSocket) -> Option<T> + Send,
+) -> Option<T> {
+    let enter = || {
+        setns(File::open(path).ok()?, CloneFlags::CLONE_NEWNET).ok()?;
+        work(UdpSocket::bind((attachment.addresses.first()?.addr(), 0)).ok()?)
     };
-    thread::scope(|scope| join(scope.spawn(open)))
+    thread::scope(|scope| join(scope.spawn(enter)))
 }
