@@ -39,6 +39,9 @@ pub struct IdleBackend {
     pub address: IpAddr,
     /// The nickname of its host.
     pub host: String,
+    /// The peer name of that host.
+    #[serde(default)]
+    pub peer: String,
     /// Why it gets no new clients.
     pub reason: crate::OutOfRotation,
 }
@@ -64,6 +67,9 @@ pub struct Route {
     pub subnet: ipnet::IpNet,
     /// The nickname of the nearest host that announces it.
     pub host: String,
+    /// The peer name of that host.
+    #[serde(default)]
+    pub peer: String,
 }
 
 /// The VIPs requested through Kubernetes objects, as seen by one node.

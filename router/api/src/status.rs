@@ -104,6 +104,9 @@ pub struct BadLink {
     pub from_peer: String,
     /// The nickname of the gateway in the other site.
     pub to: String,
+    /// Its peer name.
+    #[serde(default)]
+    pub to_peer: String,
     /// The other site.
     pub site: String,
     /// The RTT in microseconds.
@@ -326,8 +329,14 @@ pub struct Duplicate {
     pub address: Ipv4Addr,
     /// The nickname of the peer that keeps the address.
     pub winner: String,
+    /// Its peer name.
+    #[serde(default)]
+    pub winner_peer: String,
     /// The nickname of the peer that has lost it.
     pub loser: String,
+    /// Its peer name.
+    #[serde(default)]
+    pub loser_peer: String,
     /// What has become of the losing lease.
     pub settlement: Settlement,
     /// Whether the duplicate is over.

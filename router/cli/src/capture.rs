@@ -91,7 +91,10 @@ fn macs(context: &Context<'_>, peer: &str) -> Result<String, CliError> {
     let Response::Endpoints(endpoints) = context.call(&Request::Endpoints)? else {
         return Err(CliError::Unexpected);
     };
-    let behind = endpoints.into_iter().filter(|one| one.nickname == peer || one.peer == peer);
+    let Response::PeerName(name) = context.call(&Request::PeerResolve { name: peer.to_owned() })? else {
+        return Err(CliError::Unexpected);
+    };
+    let behind = endpoints.into_iter().filter(|one| one.peer == name);
     let macs: Vec<String> = behind.map(|one| format!("ether host {}", one.mac)).collect();
     if macs.is_empty() {
         return Err(ApiError::failed(format!("no containers are known on peer {peer}")).into());

@@ -148,8 +148,8 @@ fn changes(before: &Status, now: &Status) -> Vec<Event> {
     let changed = pairs(&before.attachments, &now.attachments, |one| (&one.netns, &one.id, &one.interface));
     events.extend(changed.filter_map(|(before, now)| container_event(before, now)));
     let (owners_before, owners) = (owners(before), owners(now));
-    for (address, host) in
-        owners.into_iter().filter(|(address, host)| owners_before.get(address) != Some(host))
+    for (address, [host, _]) in
+        owners.into_iter().filter(|(address, owner)| owners_before.get(address) != Some(owner))
     {
         events.push(Event::new(
             "address",
@@ -181,10 +181,11 @@ fn drops(before: &Status, now: &Status) -> Vec<Event> {
     events.collect()
 }
 
-/// Returns the owner of each VIP.
-fn owners(status: &Status) -> BTreeMap<IpAddr, Option<&str>> {
-    let published = status.published.iter().map(|line| (line.address, line.host.as_deref()));
-    published.chain(status.egress.iter().map(|line| (line.address, line.host.as_deref()))).collect()
+/// Returns the nickname and the peer name of each VIP's owner.
+fn owners(status: &Status) -> BTreeMap<IpAddr, [Option<&str>; 2]> {
+    let published = status.published.iter().map(|line| (line.address, [&line.host, &line.peer]));
+    let egress = status.egress.iter().map(|line| (line.address, [&line.host, &line.peer]));
+    published.chain(egress).map(|(address, owner)| (address, owner.map(Option::as_deref))).collect()
 }
 
 fn denial(refused: &DeniedConnection) -> Event {

@@ -32,12 +32,13 @@ impl Duplicates {
         let mut before = std::mem::take(&mut self.current);
         for (dispute, settlement) in disputes(network, me) {
             let (address, winner, loser) = dispute;
-            let (winner, loser) = (network.nickname(winner), network.nickname(loser));
+            let [winner_peer, loser_peer] = [winner, loser].map(|peer| peer.to_string());
+            let [winner, loser] = [winner, loser].map(|peer| network.nickname(peer));
             if before.remove(&dispute).is_none_or(|known| known.settlement != settlement) {
                 tracing::warn!(%address, winner, loser, %settlement, "duplicate address");
                 *self.counts.entry(settlement.as_str()).or_default() += 1;
             }
-            let duplicate = Duplicate { address, winner, loser, settlement, ended: false };
+            let duplicate = Duplicate { address, winner, winner_peer, loser, loser_peer, settlement, ended: false };
             self.current.insert(dispute, duplicate);
         }
         for duplicate in before.into_values() {

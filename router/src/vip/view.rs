@@ -300,7 +300,7 @@ impl PlanContext<'_> {
             let reason = container.out_of_rotation(peer, self.network)?;
             let address =
                 *container.named.addresses.iter().find(|address| address.is_ipv4() == vip.is_ipv4())?;
-            Some(IdleBackend { address, host: self.network.nickname(peer), reason })
+            Some(IdleBackend { address, host: self.network.nickname(peer), peer: peer.to_string(), reason })
         });
         idle.collect()
     }

@@ -158,7 +158,7 @@ impl Checks<'_> {
         let mut lines = thread::scope(|scope| {
             let chosen = targets.iter().take(PEER_LIMIT);
             let running: Vec<_> =
-                chosen.map(|((peer, _), there)| scope.spawn(|| self.peer(peer, there))).collect();
+                chosen.map(|((peer, name), there)| scope.spawn(|| self.peer(peer, name, there))).collect();
             running.into_iter().map(join).collect::<io::Result<Vec<_>>>()
         })?;
         let (tried, all) = (lines.len(), self.status.peers.len());
@@ -195,14 +195,14 @@ impl Checks<'_> {
         Ok(found)
     }
 
-    fn peer(&self, peer: &str, there: &[Ipv4Addr]) -> io::Result<Finding> {
+    fn peer(&self, peer: &str, name: &str, there: &[Ipv4Addr]) -> io::Result<Finding> {
         let allowed = there.iter().filter(|to| !self.is_denied(self.name, (**to).into(), "icmp"));
         let allowed: Vec<Ipv4Addr> = allowed.take(ADDRESS_LIMIT).copied().collect();
         if allowed.is_empty() {
             return Ok(Finding::skipped(PEERS, format!("a network policy denies pings to {peer}")));
         }
         Ok(match Pinger::new()?.first_to_reply(&allowed)? {
-            Some(address) => self.peer_by_tcp(peer, address, &allowed),
+            Some(address) => self.peer_by_tcp(peer, name, address, &allowed),
             // Report a warning, not an error: a policy known only to the remote host may have dropped the pings.
             None => Finding::warning(
                 Code::NoPingReply,
@@ -214,7 +214,7 @@ impl Checks<'_> {
     }
 
     /// Tries TCP where a ping has passed. A NIC with a faulty offload spoils only TCP and UDP inside VXLAN.
-    fn peer_by_tcp(&self, peer: &str, pinged: Ipv4Addr, all: &[Ipv4Addr]) -> Finding {
+    fn peer_by_tcp(&self, peer: &str, name: &str, pinged: Ipv4Addr, all: &[Ipv4Addr]) -> Finding {
         let ping = format!("a container can ping {pinged} on {peer}");
         if self.is_denied(self.name, pinged.into(), &probe::PORT.to_string()) {
             return Finding::passed(PEERS, ping);
@@ -225,7 +225,7 @@ impl Checks<'_> {
             return Finding::passed(PEERS, format!("{ping}, and TCP passes"));
         }
         let mut datapaths =
-            self.status.peers.iter().filter(|one| one.nickname == peer).filter_map(|one| one.datapath);
+            self.status.peers.iter().filter(|one| one.name == name).filter_map(|one| one.datapath);
         let advice =
             if datapaths.any(weft_api::Datapath::is_kernel) { OFFLOAD_ADVICE } else { FIREWALL_ADVICE };
         Finding::error(Code::TestPacketsLost, peer, format!("{ping}, but TCP gets no answer"), advice)

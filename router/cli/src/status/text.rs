@@ -182,7 +182,7 @@ pub(super) fn ipam(status: &Status) -> String {
 
 fn duplicates(duplicates: &[Duplicate]) -> String {
     let mut table = Table::new(["DUPLICATE", "KEPT BY", "LOST BY", "SETTLEMENT", "ENDED"]);
-    for Duplicate { address, winner, loser, settlement, ended } in duplicates {
+    for Duplicate { address, winner, loser, settlement, ended, .. } in duplicates {
         table.row(
             [address.to_string().as_str(), winner, loser, settlement.as_str(), yes(*ended)]
                 .map(str::to_owned),

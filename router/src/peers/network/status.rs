@@ -171,6 +171,7 @@ pub(crate) fn bad_links(network: &Network) -> Vec<BadLink> {
         from: network.nickname(here),
         from_peer: here.to_string(),
         to: there.nickname.clone(),
+        to_peer: there.name.to_string(),
         site: there.site.clone(),
         rtt_us: u64::from(quality.round_trip) * 1000,
         loss: f64::from(quality.loss) / 100.0,

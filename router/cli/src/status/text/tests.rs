@@ -281,7 +281,9 @@ fn addresses_without_an_owner_and_duplicates_are_listed() {
     status.ipam.duplicates = vec![Duplicate {
         address: "10.32.0.7".parse().unwrap(),
         winner: "host3".to_owned(),
+        winner_peer: String::new(),
         loser: "host1".to_owned(),
+        loser_peer: String::new(),
         settlement: weft_api::Settlement::Disconnected,
         ended: false,
     }];

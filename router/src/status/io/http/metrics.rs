@@ -268,7 +268,13 @@ fn sites(status: &Status) -> Vec<Sample> {
 
 fn bad_links(status: &Status) -> Vec<Sample> {
     let own = status.bad_links.iter().filter(|link| link.from_peer == status.peer.name);
-    own.map(|link| (labels([("site", link.site.clone()), ("to", link.to.clone())]), 1.0)).collect()
+    // Two gateways may have one nickname, and a series must be unique. So the value counts their links.
+    let mut counts: BTreeMap<_, f64> = BTreeMap::new();
+    for link in own {
+        *counts.entry((&link.site, &link.to)).or_default() += 1.0;
+    }
+    let sample = |((site, to), count): ((&String, &String), f64)| (labels([("site", site.clone()), ("to", to.clone())]), count);
+    counts.into_iter().map(sample).collect()
 }
 
 fn reachable(status: &Status) -> Vec<Sample> {
