@@ -212,7 +212,8 @@ impl Mesh {
         let knows_all = self.records().all(|peer| self.reaches(peer.name) || !self.is_admin(peer.name));
         let clock = if knows_all { self.unix_time(now).as_secs() } else { 0 };
         self.decide(|mesh, ledger| {
-            let recent = LazyCell::new(|| BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES)));
+            let recent =
+                LazyCell::new(|| BTreeSet::from_iter(mesh.directory.latest_removals().take(KEPT_DEPARTURES)));
             let is_gone = |host: &PublicKey| {
                 let name = PeerName::of_key(host);
                 knows_all && mesh.directory.last_record(name).is_none() && !recent.contains(&name)

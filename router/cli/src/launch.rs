@@ -232,6 +232,8 @@ fn read_secret(path: &Path) -> Result<Keyring, CliError> {
     let file = fs::File::open(path).map_err(|error| {
         let advice = if error.kind() == io::ErrorKind::PermissionDenied {
             "; the service reads it as the user `weft`: give it group weft and mode 640"
+        } else if error.kind() == io::ErrorKind::NotFound {
+            "; if it is lost, run `weft join` with a new token, or `weft init --secret-file BACKUP`"
         } else {
             ""
         };

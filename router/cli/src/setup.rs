@@ -216,7 +216,9 @@ pub(super) fn last_failure(context: &Context<'_>) -> Option<String> {
 
 /// Notes a Docker that was installed after `weft init` or `weft join`. The router hears of Docker only by the plugin.
 pub(super) fn docker_without_plugin(context: &Context<'_>) -> Option<Finding> {
-    let host = Host::read(context.config.as_deref()).ok().filter(|host| host.is_default() && host.is_configured())?;
+    let host = Host::read(context.config.as_deref())
+        .ok()
+        .filter(|host| host.is_default() && host.is_configured())?;
     Docker::find()?;
     let is_running = Service::new(&host, &context.socket).ok()?.is_plugin_running();
     let reason = "Docker runs without Weft's plugin; `weft init` sets it up";
@@ -260,8 +262,10 @@ pub(super) fn run(
         }
         host = running;
     }
-    let history = history(context, &host, &router.state_dir, token.is_some())?;
-    let plan = Plan::new(&host, &history, token.as_ref(), Settings::given(arguments)?)?;
+    let given = Settings::given(arguments)?;
+    let brings_keys = token.is_some() || given.get("secret-file").is_some();
+    let history = history(context, &host, &router.state_dir, brings_keys)?;
+    let plan = Plan::new(&host, &history, token.as_ref(), given)?;
     host.save_flags(&mut installed)?;
     let host = &host;
     let has_bridge = nix::net::if_::if_nametoindex(router.bridge.as_str()).is_ok();
@@ -356,7 +360,12 @@ fn print_json(context: &mut Context<'_>, is_changed: bool, messages: &[String]) 
 }
 
 /// Finds out what the router of this host has done so far. `state_dir` is that of the command line.
-fn history(context: &Context<'_>, host: &Host, state_dir: &Path, has_token: bool) -> anyhow::Result<History> {
+fn history(
+    context: &Context<'_>,
+    host: &Host,
+    state_dir: &Path,
+    brings_keys: bool,
+) -> anyhow::Result<History> {
     let dir = host.setting("state-dir").map_or(state_dir, Path::new);
     if store::inspect(dir)? == Condition::Empty {
         return Ok(History { state: None, is_connected: false });
@@ -364,10 +373,10 @@ fn history(context: &Context<'_>, host: &Host, state_dir: &Path, has_token: bool
     ensure!(
         service::is_listening(&context.socket)
             || host.is_configured()
-            || has_token && host.secret_file().exists(),
+            || brings_keys && host.secret_file().exists(),
         "{} holds the state of a router whose settings are unknown; start that router and repeat this with its \
-         --socket; if only its config file is lost, run `weft join` with a new token and its former flags; or discard \
-         the state with `weft reset --force`",
+         --socket; if only its config file is lost, give its former flags to `weft join` with a new token, or to \
+         `weft init --secret-file BACKUP`; or discard the state with `weft reset --force`",
         dir.display()
     );
     // The router itself reports a state that it cannot read.

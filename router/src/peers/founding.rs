@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::{Founded, Response};
+use weft_api::{Founded, Installation, Response};
 use weft_gossip::ClusterId;
 
 use super::Peers;
@@ -53,9 +53,13 @@ impl Network {
     pub(crate) fn joining_advice(&self, last_resort: &str) -> String {
         match joining::first_silent(&self.mesh) {
             Some(silent) => format!("connect this host to {silent}, or to another member of the cluster"),
-            None => format!(
-                "connect this host to a member of the cluster; only if every host has lost its state, {last_resort}"
-            ),
+            None => {
+                let is_node = matches!(self.host().installation, Installation::DaemonSet { .. });
+                let how = if is_node { "" } else { ", as `weft join` does" };
+                format!(
+                    "connect this host to a member of the cluster{how}; only if every host has lost its state, {last_resort}"
+                )
+            }
         }
     }
 

@@ -166,9 +166,8 @@ fn choose_cluster(
             "this host belongs to another cluster, {own}. If the other host was rebuilt, run `weft uninstall` there, and \
              then `weft init --secret-file BACKUP THIS-HOST`. To move this host instead, run `weft uninstall` here"
         ),
-        (own, Some(given)) if own.is_none() || !host.is_configured() => {
-            wanted.set("cluster-id", given.to_string())
-        }
+        (None, Some(id)) => wanted.set("cluster-id", id.to_string()),
+        (Some(id), _) if !host.is_configured() => wanted.set("cluster-id", id.to_string()),
         _ => {}
     }
     Ok(())

@@ -141,7 +141,11 @@ impl Network {
 
     /// Describes the problem of a router that its peers refuse as a clone.
     pub(crate) fn clone_problem(&self) -> Problem {
-        let remedy = self.start_afresh("if the other machine is the copy, stop its router. If this one is");
+        let mut remedy =
+            self.start_afresh("if the other machine is the copy, stop its router. If this one is");
+        if !self.mesh.can_sign() {
+            remedy.text += ". A member then needs `weft join` with a new token";
+        }
         Problem::error(Code::ClonedIdentity, &self.settings.nickname, CLONE_REASON, remedy)
     }
 
