@@ -16,6 +16,10 @@ impl Table {
     pub(super) fn list() -> Self {
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+        // A terminal that does not know its width, as under `script`, says 0.
+        if table.width() == Some(0) {
+            table.set_width(80);
+        }
         if cfg!(test) {
             table.force_no_tty(); // Unit tests compare the output without colours.
         } else {
