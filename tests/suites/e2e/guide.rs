@@ -43,3 +43,28 @@ fn every_command_of_the_first_steps_works_and_prints_what_the_page_shows() -> Re
 fn the_readme_alone_sets_up_containers_that_reach_each_other_by_name() -> Result<()> {
     follow("README.md", &["### Linux hosts", "### Remove a host"], 3)
 }
+
+#[test]
+fn a_host_is_added_promoted_and_removed_as_the_guide_says() -> Result<()> {
+    let section = |heading| page::section("docs/hosts.md", heading);
+    scenario(|fabric| {
+        let machines = Machine::several(fabric, 3)?;
+        for machine in &machines {
+            machine.shell("ln -s $PWD/weft /run/bin")?;
+        }
+        machines[0].shell("weft init")?;
+        machines[2].shell("ssh host1 weft token | weft join -")?;
+        let follow = |heading| section(heading)?.iter().try_for_each(|step| step.follow(&machines));
+        ["## Add a host", "## Promote or demote a host", "## Remove a host"]
+            .into_iter()
+            .try_for_each(follow)?;
+
+        let backup = machines[0].shell("cat /etc/weft/secret")?;
+        machines[0].lose_disk()?;
+        machines[0].run("echo '192.0.2.2 host2' >> /etc/hosts; umask 077; cat > /root/BACKUP", &backup)?;
+        follow("## Restore an admin")?;
+        machines[1].shell("rm /etc/weft/secret; ssh host1 weft token | weft join -; weft status --wait")?;
+        anyhow::ensure!(machines[1].host().status()?["peer"]["role"] == "member");
+        Ok(())
+    })
+}

@@ -44,7 +44,7 @@ fn follow(page: &str, title: &str, hosts: [&Server<'_>; 2]) -> Result<()> {
 #[test]
 fn every_recipe_has_a_test_and_the_security_policy_refers_to_no_other() {
     const SECURITY: &str = include_str!("../../../SECURITY.md");
-    let tested = [REMOVE_HOST, ROTATE, ROTATE_WITH_FILES];
+    let tested = [ROTATE, ROTATE_WITH_FILES];
     let sections = include_str!("../../../docs/key-rotation.md").split("\n## ");
     let recipes = sections.filter(|text| text.contains("```console"));
     assert_eq!(Vec::from_iter(recipes.filter_map(|text| text.lines().next())), tested);
@@ -68,7 +68,7 @@ fn rotate(title: &str) -> Result<()> {
             member.wait_peers(&["host1"])?;
             deadline::until_true("the thief is out", SOON, || Ok(!arrives(&stolen, &workload.shop)?))?;
             wait_problem(admin.host(), Code::SecretMismatch)?;
-            follow(GUIDE, REMOVE_HOST, [admin, member])
+            follow("docs/hosts.md", REMOVE_HOST, [admin, member])
         })?;
         thief.wait_refused("other-secret")?;
         admin.wait_healthy()?;
