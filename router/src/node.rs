@@ -483,7 +483,9 @@ impl Node {
         self.take_peer_outputs();
         self.local.update_names(changed, &self.peers.network, &mut self.outputs);
         self.local.update_rules(&self.peers.network, &mut self.updates);
-        self.local.containers.has_serving_changed() || had_routes != self.local.has_routes() || self.local.vips.needs_pass()
+        self.local.containers.has_serving_changed()
+            || had_routes != self.local.has_routes()
+            || self.local.vips.needs_pass()
     }
 
     /// Updates each feature once, in dependency order. Returns whether another pass is needed.

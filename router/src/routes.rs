@@ -489,7 +489,11 @@ impl Routes {
             .iter()
             .filter(|(subnet, _)| self.plan.routes.get(subnet) != Some(&NextHop::Nowhere));
         in_use
-            .map(|(subnet, used)| weft_api::Route { subnet: *subnet, host: used.nickname.clone(), peer: used.peer.to_string() })
+            .map(|(subnet, used)| weft_api::Route {
+                subnet: *subnet,
+                host: used.nickname.clone(),
+                peer: used.peer.to_string(),
+            })
             .collect()
     }
 

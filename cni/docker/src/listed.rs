@@ -83,7 +83,10 @@ mod tests {
             let found = from_value::<Listed>(listed).unwrap().to_compare(&networks, "weft")?;
             Some(format!("{} {}", found.network, found.netns.unwrap_or_default()))
         };
-        assert_eq!(compared("running", "weft", json!({"weft": {"EndpointID": "e"}})).unwrap(), "weft docker/e");
+        assert_eq!(
+            compared("running", "weft", json!({"weft": {"EndpointID": "e"}})).unwrap(),
+            "weft docker/e"
+        );
         assert_eq!(compared("running", "weft", json!({})).unwrap(), "weft ");
         assert_eq!(compared("exited", "gone", json!({"gone": {}})).unwrap(), "gone ");
         assert_eq!(compared("exited", "weft", json!({"weft": {}})), None);

@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn a_router_that_is_bound_to_a_tunnel_leaves_an_address_beyond_it() {
-        let nic = |address: &str| Nic { address: address.parse().unwrap(), is_tunnel: true, is_trusted: false };
+        let nic =
+            |address: &str| Nic { address: address.parse().unwrap(), is_tunnel: true, is_trusted: false };
         let local = LocalNics { all: vec![nic("10.9.0.2/24")], is_bound: true };
         let peer = MeshAddresses { nics: vec![nic("10.9.0.1/24")], ..MeshAddresses::default() };
         let by_lan = Connected::tcp("192.168.0.1:6783".parse().unwrap(), "10.9.0.2:40000".parse().ok());

@@ -216,7 +216,9 @@ impl Ledger {
                 self.hosts.entry(*host).or_default().insert(terms.id);
             }
             Decision::Issued(terms) => self.tokens.entry(terms.id).or_default().terms = Some(*terms),
-            Decision::Excluded { token, hosts } => self.tokens.entry(*token).or_default().excluded.extend(hosts),
+            Decision::Excluded { token, hosts } => {
+                self.tokens.entry(*token).or_default().excluded.extend(hosts)
+            }
             Decision::Lapsed { token, number, hosts } => {
                 let token = self.tokens.entry(*token).or_default();
                 token.lapsed.extend(hosts);
@@ -247,7 +249,9 @@ impl Ledger {
             Decision::Excluded { token, hosts } => self.is_spent_or(*token, |state| {
                 state.closures.iter().any(|listed| !listed.iter().any(|key| has_key(hosts, key)))
             }),
-            Decision::Lapsed { token, number, .. } => self.is_spent_or(*token, |state| *number < state.last_lapse),
+            Decision::Lapsed { token, number, .. } => {
+                self.is_spent_or(*token, |state| *number < state.last_lapse)
+            }
         }
     }
 
@@ -401,7 +405,11 @@ impl Ledger {
             decisions.push(Decision::Excluded { token, hosts: excluded });
         }
         if lapsed.len() >= LAPSE_BATCH {
-            decisions.push(Decision::Lapsed { token, number: state.last_lapse.saturating_add(1), hosts: lapsed });
+            decisions.push(Decision::Lapsed {
+                token,
+                number: state.last_lapse.saturating_add(1),
+                hosts: lapsed,
+            });
         }
         decisions
     }

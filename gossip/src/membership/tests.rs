@@ -73,7 +73,10 @@ fn an_open_token_stays_open_while_its_gone_hosts_lapse_and_its_revoked_ones_stay
     let nickname = "x".repeat(4_000); // Fills the ledger with few hosts.
     let is_thief = |host: u16| host % 4 == 1;
     for host in 0..1_600 {
-        decide(&mut ledger, vec![Decision::Authorized { terms, host: key(host), nickname: nickname.clone() }]);
+        decide(
+            &mut ledger,
+            vec![Decision::Authorized { terms, host: key(host), nickname: nickname.clone() }],
+        );
         let lockout = if is_thief(host) { ledger.lockout(&key(host), &[terms]) } else { Vec::new() };
         decide(&mut ledger, lockout);
         if host % 50 == 0 {

@@ -38,7 +38,8 @@ impl Duplicates {
                 tracing::warn!(%address, winner, loser, %settlement, "duplicate address");
                 *self.counts.entry(settlement.as_str()).or_default() += 1;
             }
-            let duplicate = Duplicate { address, winner, winner_peer, loser, loser_peer, settlement, ended: false };
+            let duplicate =
+                Duplicate { address, winner, winner_peer, loser, loser_peer, settlement, ended: false };
             self.current.insert(dispute, duplicate);
         }
         for duplicate in before.into_values() {

@@ -63,7 +63,9 @@ impl Overview<'_> {
             Obstacle::AwaitsRing(_) | Obstacle::AwaitsTargets { .. } => obstacle.to_string(),
         };
         match self.other_range() {
-            Some((peer, range)) => format!("{reason}; {peer} is ignored because it uses another range, {range}"),
+            Some((peer, range)) => {
+                format!("{reason}; {peer} is ignored because it uses another range, {range}")
+            }
             None => reason,
         }
     }
@@ -106,8 +108,9 @@ impl Overview<'_> {
             ),
         };
         // That peer may have the cluster, so nothing else is suggested.
-        let same_range =
-            |(peer, range)| format!("give {} the value that {peer} has, {range}", self.settings.host.setting("range"));
+        let same_range = |(peer, range)| {
+            format!("give {} the value that {peer} has, {range}", self.settings.host.setting("range"))
+        };
         (code, self.other_range().map_or(advice, same_range))
     }
 

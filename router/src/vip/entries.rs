@@ -109,7 +109,12 @@ impl Schema for Candidate {
             CandidateState::InUse(mac) => wire::CandidateState::InUse(mac.octets().to_wire()),
             CandidateState::Owner(term) => wire::CandidateState::Owner(*term),
         };
-        Self::Wire { mac: self.mac.octets().to_wire(), state: Some(state), has_container: self.has_container, lacks_rules: self.lacks_rules }
+        Self::Wire {
+            mac: self.mac.octets().to_wire(),
+            state: Some(state),
+            has_container: self.has_container,
+            lacks_rules: self.lacks_rules,
+        }
     }
 
     fn from_wire(wire: Self::Wire) -> Result<Self, Unreadable> {
@@ -120,6 +125,11 @@ impl Schema for Candidate {
             wire::CandidateState::InUse(mac) => CandidateState::InUse(MacAddr::new(Schema::from_wire(mac)?)),
             wire::CandidateState::Owner(term) => CandidateState::Owner(term),
         };
-        Ok(Self { mac: MacAddr::new(Schema::from_wire(wire.mac)?), state, has_container: wire.has_container, lacks_rules: wire.lacks_rules })
+        Ok(Self {
+            mac: MacAddr::new(Schema::from_wire(wire.mac)?),
+            state,
+            has_container: wire.has_container,
+            lacks_rules: wire.lacks_rules,
+        })
     }
 }

@@ -123,7 +123,7 @@ fn a_full_range_is_widened_one_host_at_a_time() -> Result<()> {
     scenario(|fabric| {
         let mut hosts = fabric.hosts(2)?;
         host::cluster(&mut hosts, &["--range", "10.32.0.8/29"])?;
-        let mut addresses = std::collections::BTreeSet::new();
+        let mut addresses = BTreeSet::new();
         for number in 0..4 {
             addresses.insert(hosts[1].allocated(&format!("old{number}"))?);
         }

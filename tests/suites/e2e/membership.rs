@@ -87,18 +87,12 @@ impl<'a> Server<'a> {
         self.host().wait_answers()
     }
 
-    /// Kills the router, and removes what it has in the kernel.
     fn power_off(&self) -> Result<()> {
-        self.shell(
-            "kill -KILL $(cat /var/lib/weft/lock); flock /var/lib/weft/lock nft flush ruleset; rm -r /run/weft
-            for link in $(ip -brief link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx 'lo\\|eth0'); do ip link del $link; done; true",
-        )
-        .map(drop)
+        self.machine.power_off()
     }
 
     fn lose_disk(&self) -> Result<()> {
-        self.power_off()?;
-        self.shell("rm -rf /etc/weft /var/lib/weft /usr/local/bin/* /root/*").map(drop)
+        self.machine.lose_disk()
     }
 
     /// Waits until a peer refuses this router with this `error_code`.

@@ -213,7 +213,8 @@ impl Reconciler {
         let has_networks = Some(networks.iter().any(|network| network.driver == self.driver));
         let ours = networks.iter().filter(|network| network.driver == self.driver);
         let weft_networks = ours.clone().map(|network| network.name.clone()).collect();
-        let subnets = ours.clone().filter_map(|network| Some((network.name.clone(), network.subnet()?))).collect();
+        let subnets =
+            ours.clone().filter_map(|network| Some((network.name.clone(), network.subnet()?))).collect();
         let listed = self.docker.containers().await?;
         let containers = listed.iter().filter_map(|one| one.to_compare(&networks, &self.driver)).collect();
         let pools = ours.flat_map(Network::pools).cloned().collect();
@@ -224,7 +225,8 @@ impl Reconciler {
         let members = members(networks);
         let is_complete = self.register_all(&attachments, &members).await;
         self.inspect_outsiders(&outsiders).await;
-        let mut heartbeat = DockerHeartbeat { has_networks, pools, subnets, containers, ..self.container_findings().await };
+        let mut heartbeat =
+            DockerHeartbeat { has_networks, pools, subnets, containers, ..self.container_findings().await };
         for (name, ignored) in self.outsiders.borrow().values().filter_map(|one| one.left_out(&weft_networks))
         {
             heartbeat.ignored_options.insert(name, vec![ignored]);

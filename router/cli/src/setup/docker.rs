@@ -71,10 +71,13 @@ impl Docker {
                 "Docker has a network '{NETWORK}' with the driver {}",
                 found.driver
             );
-            let subnet = found.ipam["Config"][0]["Subnet"].as_str().and_then(|text| text.parse::<Ipv4Net>().ok());
+            let subnet =
+                found.ipam["Config"][0]["Subnet"].as_str().and_then(|text| text.parse::<Ipv4Net>().ok());
             // A network without `--subnet` is listed with 0.0.0.0/0.
             if let Some(subnet) = subnet.filter(|subnet| subnet.prefix_len() > 0 && !range.contains(subnet)) {
-                bail!("its network '{NETWORK}' has the subnet {subnet}, outside the range: run `docker network rm {NETWORK}`");
+                bail!(
+                    "its network '{NETWORK}' has the subnet {subnet}, outside the range: run `docker network rm {NETWORK}`"
+                );
             }
             return Ok(false);
         }

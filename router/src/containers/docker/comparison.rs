@@ -41,26 +41,34 @@ fn missing_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Pr
         containers.host().stopped.iter().any(|stopped| container.id.starts_with(&stopped.id))
     };
     let stopped = docker.containers.iter().filter(|container| !container.is_running);
-    let needed: BTreeSet<&String> = stopped.filter(was_attached).map(|container| &container.network).collect();
+    let needed: BTreeSet<&String> =
+        stopped.filter(was_attached).map(|container| &container.network).collect();
     if needed.is_empty() && docker.has_networks == Some(false) {
         let message = "Docker has no Weft network, so its containers cannot reach those of other hosts";
         return vec![missing("weft", message.to_owned(), "create one")];
     }
     let advice = "remove them, or create the network again, with its former options or with Compose";
     let for_stopped = |network: &String| {
-        missing(network, format!("stopped containers need the Docker network {network}, which is gone"), advice)
+        missing(
+            network,
+            format!("stopped containers need the Docker network {network}, which is gone"),
+            advice,
+        )
     };
     needed.into_iter().map(for_stopped).collect()
 }
 
 fn stale_networks(docker: &DockerHeartbeat, containers: &Containers) -> Vec<Problem> {
     let range = containers.settings.range;
-    let stale = docker.subnets.iter().filter(|(_, subnet)| !range.is_some_and(|range| range.contains(*subnet)));
+    let stale =
+        docker.subnets.iter().filter(|(_, subnet)| !range.is_some_and(|range| range.contains(*subnet)));
     let problem = |(network, _): (&String, _)| {
         Problem::error(
             Code::DockerNetworkStale,
             network,
-            format!("the subnet of the Docker network {network} is outside the router's range, so no container starts on it"),
+            format!(
+                "the subnet of the Docker network {network} is outside the router's range, so no container starts on it"
+            ),
             format!(
                 "remove its containers, run `docker network rm {network}`, and create it again: with \
                  `weft init`, with Compose, or as before"

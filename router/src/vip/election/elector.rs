@@ -95,7 +95,13 @@ struct Ownership {
 
 impl Role {
     fn standby() -> Self {
-        Self::Standby(Standby { heard: None, is_owner_stranded: false, probes: 0, last: None, entitled_since: None })
+        Self::Standby(Standby {
+            heard: None,
+            is_owner_stranded: false,
+            probes: 0,
+            last: None,
+            entitled_since: None,
+        })
     }
 
     fn owner(term: u32, now: Instant) -> Self {

@@ -81,7 +81,12 @@ impl World {
 
     fn candidate(&self, host: usize) -> Option<Candidate> {
         let Host { elector, has_container, .. } = &self.hosts[host];
-        Some(Candidate { mac: mac(host), state: elector.as_ref()?.state(), has_container: *has_container, lacks_rules: false })
+        Some(Candidate {
+            mac: mac(host),
+            state: elector.as_ref()?.state(),
+            has_container: *has_container,
+            lacks_rules: false,
+        })
     }
 
     fn run(&mut self, time: Duration) {
@@ -164,8 +169,12 @@ fn the_address_of_a_dead_host_moves_within_a_second_and_stays_when_it_returns() 
 fn a_new_vip_is_taken_once_although_backends_are_advertised_late() {
     #[expect(clippy::disallowed_methods, reason = "any instant will do, time is moved by hand")]
     let start = Instant::now();
-    let candidate =
-        |host, has_container| Candidate { mac: mac(host), state: CandidateState::Silent, has_container, lacks_rules: false };
+    let candidate = |host, has_container| Candidate {
+        mac: mac(host),
+        state: CandidateState::Silent,
+        has_container,
+        lacks_rules: false,
+    };
     let quorum = |host: usize, other_has_container| {
         let other = candidate(1 - host, other_has_container);
         Quorum::of(

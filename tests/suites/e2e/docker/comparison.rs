@@ -52,7 +52,8 @@ fn a_prune_a_reset_and_a_new_range_are_reported_until_their_remedy_is_followed()
         host.terminate()?;
         host.launch(&["--range", "10.200.0.0/16", "--former-range", "10.32.0.0/12"])?;
         for network in ["mynet", "spare"] {
-            let is_next = || Ok(find(&host, Code::DockerNetworkStale)?.is_some_and(|one| one.subject == network));
+            let is_next =
+                || Ok(find(&host, Code::DockerNetworkStale)?.is_some_and(|one| one.subject == network));
             deadline::until_true(network, SERVICES, is_next)?;
             type_remedy(docker, &wait_problem(&host, Code::DockerNetworkStale)?)?;
         }
@@ -75,11 +76,16 @@ fn the_doctor_names_a_missed_port_and_a_name_of_two_projects_but_no_replica() ->
             docker.wait()?;
             docker.expect(&CREATE)?;
             serve(docker, "--network-alias replica -p 8001:3000", "0.0.0.0")?;
-            serve(docker, &format!("--network-alias db --label com.docker.compose.project={project}"), "0.0.0.0")?;
+            serve(
+                docker,
+                &format!("--network-alias db --label com.docker.compose.project={project}"),
+                "0.0.0.0",
+            )?;
         }
         serve(&dockers[0], "--name next -p 8002:3000", "$(busybox hostname -i)")?;
         ensure!(wait_problem(&hosts[0], Code::NamePartial)?.subject == "db.shop");
-        let is_next = || Ok(find(&hosts[0], Code::PublishedPortMissed)?.is_some_and(|one| one.subject == "next"));
+        let is_next =
+            || Ok(find(&hosts[0], Code::PublishedPortMissed)?.is_some_and(|one| one.subject == "next"));
         deadline::until_true("the doctor names the container", SERVICES, is_next)?;
         ensure!(wait_problem(&hosts[0], Code::PublishedPortMissed)?.message.contains("3000/tcp"));
         let warnings = weft_tests::problems::in_doctor(&hosts[1])?;

@@ -9,10 +9,9 @@ use weft_tests::dns::ask_docker;
 use weft_tests::docker::IMAGE;
 use weft_tests::host::mesh;
 use weft_tests::policies::file::apply;
-use weft_tests::problems::{Code, follow_remedy, wait_ended, wait_problem};
+use weft_tests::problems::{Code, wait_ended, wait_problem};
 use weft_tests::{Docker, Fabric, Host, Netns, deadline, scenario};
 
-use super::options::install_commands;
 use super::{CREATE, SERVICES, SOON, enter, words};
 
 const RUN: &str = "run -d --stop-timeout 0 --network mynet --dns 169.254.32.53";

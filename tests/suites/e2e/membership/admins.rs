@@ -145,7 +145,7 @@ fn a_rebuilt_admin_returns_with_its_backup_and_a_member_with_a_token_for_its_los
         let kept = member.attach("kept")?;
         member.stop()?;
         member.shell("rm /etc/weft/weft.toml")?;
-        member.says("init", 1, "run `weft join` with a new token")?;
+        member.says("init", 1, "`weft join` with a new token")?;
         member.join(admin, "")?;
         ensure!(member.host().status()?["ipam"]["range"] == "10.48.0.0/16");
 

@@ -213,7 +213,8 @@ fn a_host_that_is_shut_out_without_proof_yields_the_vip_that_it_cannot_serve() -
         admin.weft("secret rotate")?;
         admin.weft("secret retire --force")?;
         fabric.block_all_udp(admin.host(), member.host())?;
-        deadline::until_true("host1 takes the VIP", SOON, || Ok(has_vip(admin)? && !has_vip(member)?)).map(drop)
+        deadline::until_true("host1 takes the VIP", SOON, || Ok(has_vip(admin)? && !has_vip(member)?))
+            .map(drop)
     })
 }
 

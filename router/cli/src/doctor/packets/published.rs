@@ -20,7 +20,9 @@ pub(super) fn missed_ports(client: &Client, status: &Status) -> Vec<Finding> {
     };
     let mut findings = Vec::new();
     for attachment in &status.attachments {
-        let Some((ports, paths)) = ports.get(&attachment.id).zip(namespaces.get(&attachment.id)) else { continue };
+        let Some((ports, paths)) = ports.get(&attachment.id).zip(namespaces.get(&attachment.id)) else {
+            continue;
+        };
         let check = |_| Some(check_ports(attachment, ports));
         findings.extend(paths.iter().find_map(|path| inside(path, attachment, check)).into_iter().flatten());
     }
@@ -33,7 +35,9 @@ fn check_ports(attachment: &Attachment, ports: &[String]) -> Vec<Finding> {
         let read = |suffix| std::fs::read_to_string(format!("/proc/thread-self/net/{protocol}{suffix}"));
         (protocol, listeners(&[read(""), read("6")].map(Result::unwrap_or_default).concat()))
     });
-    let is_missed = |address: &IpAddr| address.is_loopback() || attachment.addresses.iter().any(|net| net.addr() == *address);
+    let is_missed = |address: &IpAddr| {
+        address.is_loopback() || attachment.addresses.iter().any(|net| net.addr() == *address)
+    };
     let check = |inner: &str| {
         let (port, protocol) = inner.split_once('/')?;
         let (_, all) = tables.iter().find(|(known, _)| *known == protocol)?;
@@ -41,12 +45,14 @@ fn check_ports(attachment: &Attachment, ports: &[String]) -> Vec<Finding> {
         let mut bound = all.iter().filter(|(_, other)| *other == port).map(|(address, _)| address);
         let first = bound.clone().next().filter(|_| bound.all(is_missed))?;
         let name = attachment.display_name();
-        let message = format!("the published port {inner} of {name} misses its server, which listens only on {first}");
+        let message =
+            format!("the published port {inner} of {name} misses its server, which listens only on {first}");
         let remedy = "let the server listen on 0.0.0.0; for Next.js, set HOSTNAME=0.0.0.0";
         Some(Finding::warning(Code::PublishedPortMissed, name, message, remedy))
     };
     // Docker lists a port once for each IP version.
-    let inner: std::collections::BTreeSet<&str> = ports.iter().filter_map(|port| port.rsplit(':').next()).collect();
+    let inner: std::collections::BTreeSet<&str> =
+        ports.iter().filter_map(|port| port.rsplit(':').next()).collect();
     inner.into_iter().filter_map(check).collect()
 }
 

@@ -221,9 +221,8 @@ impl Cluster {
     /// Whether something has happened after which the guarantee allows a duplicate.
     fn is_excused(&self, state: &State) -> bool {
         let mut happened = self.events.iter().enumerate().filter(|(index, _)| state.has_happened(*index));
-        happened.any(|(_, event)| {
-            matches!(event, Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_))
-        })
+        happened
+            .any(|(_, event)| matches!(event, Event::Evict { .. } | Event::LoseState(_) | Event::RollBack(_)))
     }
 
     /// Delivers gossip between all pairs of hosts in turn. Returns whether it has ended.

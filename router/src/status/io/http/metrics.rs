@@ -273,7 +273,9 @@ fn bad_links(status: &Status) -> Vec<Sample> {
     for link in own {
         *counts.entry((&link.site, &link.to)).or_default() += 1.0;
     }
-    let sample = |((site, to), count): ((&String, &String), f64)| (labels([("site", site.clone()), ("to", to.clone())]), count);
+    let sample = |((site, to), count): ((&String, &String), f64)| {
+        (labels([("site", site.clone()), ("to", to.clone())]), count)
+    };
     counts.into_iter().map(sample).collect()
 }
 
