@@ -164,9 +164,9 @@ e2e-internet: tested ### three sites for an hour on a WAN with random faults
 	WEFT_IN_FULL=1 WEFT_SEED=$(SEED) RUST_LIB_BACKTRACE=0 $(CARGO) test $(TESTED) --test e2e -- --nocapture ::lasting_
 
 # SEED=7: the first seed; by default, every run has new ones. MINUTES=0: only that seed.
-e2e-chaos: tested ### real routers under random faults, one seed after the other for an hour
-	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_MINUTES=$(or $(MINUTES),60) \
-	  $(RUN_TESTS) --test=chaos -- --nocapture random_faults
+e2e-chaos: tested ### real routers under random faults and an operator's tasks, one seed after the other for an hour
+	WEFT_SEED=$(or $(SEED),$$(date +%s)) WEFT_SECONDS=60 WEFT_TASKS=12 WEFT_MINUTES=$(or $(MINUTES),60) \
+	  $(RUN_TESTS) --test=chaos -- --nocapture --test-threads=2 _random_
 
 # SEED=7: the first seed; by default, every run has new ones. SEEDS=1: how many. SCENARIO=FILE: a printed scenario instead.
 NETWORKS = WEFT_SEED=$(or $(SEED),$$(date +%s)) $(if $(SCENARIO),WEFT_SCENARIO=$(abspath $(SCENARIO)))

@@ -23,6 +23,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// The variables that would lead a command out of the machine.
 const FOREIGN_VARIABLES: [&str; 7] =
     ["DOCKER_HOST", "http_proxy", "ALL_PROXY", "all_proxy", "WEFT_CONFIG", "WEFT_SOCKET", "WEFT_STATE_DIR"];
+/// A VIP is the only /32 on the NIC.
+const POWER_OFF: &str = "lock=/var/lib/weft/lock; flock -n $lock true || kill -KILL $(cat $lock)
+    flock $lock true; nft flush ruleset; rm -r /run/weft
+    for link in $(ip -brief link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx 'lo\\|eth0'); do ip link del $link; done
+    for vip in $(ip -brief address show eth0 | grep -o '[0-9.]*/32'); do ip address del $vip dev eth0; done";
 
 /// A host on which commands are typed.
 #[derive(Debug)]
@@ -119,6 +124,23 @@ impl Machine {
     /// When its exit code is not 0.
     pub fn shell(&self, line: &str) -> Result<String> {
         self.run(line, "")?.success(line)
+    }
+
+    /// Kills the router, if it runs, and removes what it has in the kernel.
+    ///
+    /// # Errors
+    /// When the shell does not end in time.
+    pub fn power_off(&self) -> Result<()> {
+        self.run(POWER_OFF, "").map(drop)
+    }
+
+    /// Powers the machine off, and erases all that Weft and the user have written.
+    ///
+    /// # Errors
+    /// When the shell fails.
+    pub fn lose_disk(&self) -> Result<()> {
+        self.power_off()?;
+        self.shell("rm -rf /etc/weft /var/lib/weft /usr/local/bin/* /root/*").map(drop)
     }
 
     /// Translates an absolute path on the machine into one for this process.

@@ -1,16 +1,19 @@
-//! Real routers under random faults (`tests/support/chaos.rs`).
+//! Real routers under random faults (`tests/support/chaos.rs`), and under an operator's random tasks (`operator.rs`).
 //!
 //! | variable | what it does |
 //! |---|---|
 //! | `WEFT_SEED=7` | begins with this seed |
 //! | `WEFT_SECONDS=60` | lets the faults of a seed last this long |
+//! | `WEFT_TASKS=12` | gives the operator this many tasks for each seed |
 //! | `WEFT_MINUTES=60` | begins one seed after the other for this long |
+
+mod operator;
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weft_tests::chaos::{self, Check, Cluster, Interface, Setup};
-use weft_tests::{Founding, deadline, scenario};
+use weft_tests::{Fabric, Founding, deadline, scenario};
 
 /// A policy that no client has applied.
 const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: red}, spec: {podSelector: {matchExpressions: [{key: stray, operator: DoesNotExist}]}, ingress: [{}]}}";
@@ -19,17 +22,27 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-#[test]
-fn a_cluster_keeps_its_promises_under_random_faults() -> Result<()> {
-    let length = Duration::from_secs(number("WEFT_SECONDS").unwrap_or(20));
+/// Runs one seed after the other, and prints the summary of each.
+fn for_each_seed(run: impl Fn(&Fabric, u64) -> Result<String>) -> Result<()> {
     let end = deadline::now() + Duration::from_secs(60 * number("WEFT_MINUTES").unwrap_or(0));
     for seed in number("WEFT_SEED").unwrap_or(1).. {
-        scenario(|fabric| chaos::run(fabric, seed, length).map(|summary| println!("{summary}")))?;
+        scenario(|fabric| run(fabric, seed).map(|summary| println!("{summary}")))?;
         if deadline::now() >= end {
             break;
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_cluster_keeps_its_promises_under_random_faults() -> Result<()> {
+    let length = Duration::from_secs(number("WEFT_SECONDS").unwrap_or(20));
+    for_each_seed(|fabric, seed| chaos::run(fabric, seed, length))
+}
+
+#[test]
+fn an_operator_does_no_harm_with_random_tasks() -> Result<()> {
+    for_each_seed(|fabric, seed| operator::run(fabric, seed, number("WEFT_TASKS").unwrap_or(4)))
 }
 
 /// Shows that a check holds before a sabotage, and fails with these words after it.
