@@ -355,8 +355,9 @@ impl LocalHost {
         );
         let (enforcement, policy_hash) = (policies.enforcement(), policies.known_hash());
         let links = Desired {
-            // Policies see the packets between containers only if the bridge passes them to the firewall.
-            netfilter: !enforcement.is_empty(),
+            // Policies see the packets between containers only if the bridge passes them to the firewall. So does
+            // kube-proxy, which must translate the replies of a service's pods.
+            netfilter: !enforcement.is_empty() || policies.has_kubernetes(),
             has_egress: vips.plan().has_egress_users || !rules.subnets.announcers.is_empty(),
             routes_loopback: rules.nat.uses_loopback(),
             ..containers.desired_links()

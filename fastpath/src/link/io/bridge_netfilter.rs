@@ -1,4 +1,4 @@
-//! Loads the module `br_netfilter`, without which network policies see no packets between containers.
+//! Loads the module `br_netfilter`, without which network policies and kube-proxy see no packets between containers.
 
 use std::path::Path;
 use std::sync::Once;
@@ -8,7 +8,7 @@ use crate::error::Error;
 /// The module's sysctl directory, which exists only while it is loaded.
 const SETTINGS: &str = "/proc/sys/net/bridge";
 
-/// Ensures that `br_netfilter` is loaded, so that network policies see bridged packets.
+/// Ensures that `br_netfilter` is loaded, so that the firewall sees bridged packets.
 ///
 /// # Errors
 /// Returns [`Error::Refused`], with instructions, if the module is missing and cannot be loaded.
@@ -18,7 +18,7 @@ pub fn check_bridge_netfilter() -> Result<(), Error> {
     }
     let cause = "bridged packets bypass the firewall, because the kernel module br_netfilter is not loaded: \
                  run `modprobe br_netfilter`, and add it to /etc/modules-load.d to load it at boot";
-    Err(Error::refused("network policies", cause))
+    Err(Error::refused("policies and services", cause))
 }
 
 /// Loads `br_netfilter` if it is missing, and returns whether it is now loaded.
@@ -38,7 +38,7 @@ fn request() {
     tracing::info!("requested loading of the kernel module br_netfilter");
     // By default `br_netfilter` passes the packets of all bridges to netfilter, which may cut off virtual machines on
     // other bridges. Turn that off; our bridge enables it with a per-bridge option. Write errors are ignored: in a pod
-    // these sysctls are read-only, and Kubernetes expects them to be on anyway.
+    // these sysctls are read-only.
     for tables in ["iptables", "ip6tables", "arptables"] {
         let _ = std::fs::write(format!("{SETTINGS}/bridge-nf-call-{tables}"), "0");
     }
