@@ -25,7 +25,7 @@ const FAULTS: [Code; 4] =
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Predecessor {
-    /// The names of the peers that it reached.
+    /// The names of the peers that it reached. Only earlier versions compare them.
     peers: BTreeSet<String>,
     problems: BTreeSet<Code>,
 }
@@ -108,12 +108,11 @@ impl Trial {
         if !status.ready {
             return Some(format!("the router cannot attach pods{cause}"));
         }
-        let expected = &self.predecessor.as_ref()?.peers;
-        let found = reached(status).filter(|peer| expected.contains(&peer.name)).count();
-        let all = expected.len();
-        (all > 0 && 2 * found <= all).then(|| {
-            format!("the router reaches {found} of the {all} peers that its predecessor reached{cause}")
-        })
+        // One peer is enough, because the others may be down for reasons of their own.
+        let had_peers = !self.predecessor.as_ref()?.peers.is_empty();
+        let is_last_node = status.peers.is_empty() && status.targets.is_empty();
+        let is_cut_off = had_peers && !is_last_node && reached(status).next().is_none();
+        is_cut_off.then(|| format!("the router reaches no peer, although its predecessor did{cause}"))
     }
 }
 
@@ -155,11 +154,17 @@ mod tests {
     }
 
     #[test]
-    fn a_router_must_keep_reaching_most_peers_of_its_predecessor() {
+    fn a_router_must_keep_reaching_some_peer() {
         let before = Some(&status("abc"));
-        assert_eq!(verdicts(before, &["", "ab", "bc", "ab"].map(status)), "...+");
-        assert_eq!(verdicts(before, &["ad", "ad", "ad", "ad", "ab", "ab", "ab"].map(status)), "...-..+");
+        assert_eq!(verdicts(before, &["", "a", "c", "d"].map(status)), "...+");
+        assert_eq!(verdicts(before, &["", "", "", "", "a", "a", "a"].map(status)), "...-..+");
         assert_eq!(verdicts(before, &["", "ab", "ab", "", "ab", "ab", ""].map(status)), "......-");
+    }
+
+    #[test]
+    fn a_router_passes_if_all_other_nodes_have_left() {
+        let alone = vec![Status { peers: Vec::new(), ..status("") }; 3];
+        assert_eq!(verdicts(Some(&status("abc")), &alone), "..+");
     }
 
     #[test]

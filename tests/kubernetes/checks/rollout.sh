@@ -38,7 +38,7 @@ bad_setting() { # NAME VALUE TEXT SILENCE LOST: `kubectl describe` must show the
 unreachable_port() {
   local node result=0
   for node in $(nodes); do on "$node" nft 'table inet port { chain input { type filter hook input priority raw; th dport 7000 drop; }; }'; done
-  bad_setting WEFT_PORT 7000 "has given the node back: the router reaches 0 of the 2 peers" 18 1800 || result=1
+  bad_setting WEFT_PORT 7000 "has given the node back: the router reaches no peer" 18 1800 || result=1
   for node in $(nodes); do on "$node" nft delete table inet port; done
   return $result
 }
@@ -77,6 +77,20 @@ outage_in_rollout() { # from the moment at which the first old router stops
   traffic
   ours rollout restart daemonset/weft && soon has_handed_over "$before" && cluster signal node1 apiserver KILL && sleep "${AWAY:-15}" &&
     cluster apiserver && rolled_out && arrived 0.5 100
+}
+
+has_surge_pod() { routers -o json | jq -er '.items[].spec | select(.nodeName == null) | .affinity | .. | strings | select(startswith("node"))'; }
+
+absent_node() { # while the first new router is on trial, another node is off the network
+  local away=node3 result=0
+  cluster signal node1 scheduler STOP # fixes the order of the two events
+  ours rollout restart daemonset/weft && soon has_surge_pod || result=1
+  [ "$(has_surge_pod)" != node3 ] || away=node2
+  on outside ip link set $away down
+  cluster signal node1 scheduler CONT
+  sleep 25
+  on outside ip link set $away up
+  rolled_out && return $result
 }
 
 stale_view() { # the last known policy stays, although it was deleted
@@ -130,6 +144,7 @@ rollout_checks() {
   holds "a missing image stops the rollout, and costs nothing" missing_image
   holds "the same for an invalid setting" bad_setting WEFT_MTU large "invalid value 'large'" 0.5 0
   holds "a router that reaches no peer stops the rollout, and the old one returns" unreachable_port
+  holds "the outage of another node does not stop it" absent_node
   holds "five kills in a row cost at most 1 s each, and show in the events and the metrics" killed 1 500
   holds "a node that loses the API server keeps its policies, and reports that" stale_view
   holds "a forbidden watch is reported" forbidden_watch
