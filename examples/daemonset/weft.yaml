@@ -177,6 +177,8 @@ spec:
             - {name: pod, mountPath: /run/pod}
             - {name: run, mountPath: /run/weft}
             - {name: state, mountPath: /var/lib/weft}
+            # `weft status` reports the configuration of another network that sorts first.
+            - {name: cni-conf, mountPath: /etc/cni/net.d, readOnly: true}
             - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         # Installs the CNI plugin and its configuration once the router works, and makes firewalld trust the bridge.
         - name: plugin

@@ -168,6 +168,12 @@ impl<'a> Workloads<'a> {
             ranges: settings.with_ipv6(settings.range.as_slice()).into_iter().collect(),
         }
     }
+
+    /// Whether an address is outside the range, and not that of a local container from a former range.
+    pub(crate) fn is_outside(&self, address: IpAddr) -> bool {
+        let is_local = self.here.iter().any(|container| container.addresses.contains(&address));
+        !is_local && !self.ranges.is_empty() && !self.ranges.iter().any(|range| range.contains(&address))
+    }
 }
 
 /// A container of this host.

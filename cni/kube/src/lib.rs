@@ -21,6 +21,7 @@ pub mod confirmation;
 pub mod controller;
 pub mod egress;
 pub mod node;
+pub mod other_network;
 pub mod pods;
 pub mod policies;
 pub mod range;

@@ -36,6 +36,7 @@ use weft_api::Request;
 use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
+use weft_kube::other_network::LocalPods;
 use weft_kube::services::{Assigner, Pool};
 
 use io::api_server::ApiServer;
@@ -43,6 +44,7 @@ use io::cluster::{self, ClusterController};
 use io::error_log::ErrorLog;
 use io::files::{self, Files};
 use io::launcher::Launcher;
+use io::other_network::OtherNetwork;
 use io::pod_directory::PodDirectory;
 use io::range::RangeController;
 use io::router::{Router, Source};
@@ -74,6 +76,9 @@ struct Args {
     /// Directory that only the containers of this pod share; without it, pods cannot hand a node over
     #[arg(long, env = "WEFT_POD_DIR")]
     pod_dir: Option<PathBuf>,
+    /// The directory in which the container runtime looks for CNI configurations
+    #[arg(long, default_value = "/etc/cni/net.d")]
+    cni_conf_dir: PathBuf,
     /// The port that all routers listen on
     #[arg(long, env = "WEFT_PORT", default_value = "6783")]
     port: u16,
@@ -190,8 +195,16 @@ async fn run(args: Args) -> Result<()> {
             let controller =
                 Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
             let router = Router::new(pod.as_ref().map_or(args.socket, PodDirectory::router_socket));
-            let policies =
-                io::policies::serve(api.client(), node.clone(), router.clone(), pod, is_ours.subscribe());
+            let pods = watch::Sender::new(LocalPods::new());
+            let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
+            let policies = io::policies::serve(
+                api.client(),
+                node.clone(),
+                router.clone(),
+                pod,
+                is_ours.subscribe(),
+                pods,
+            );
             let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
             let assigner = Assigner { pool: args.service_pool, needs_class: args.service_class_only };
             let services = io::services::serve(api.client(), node.clone(), assigner, router.clone());
@@ -204,6 +217,7 @@ async fn run(args: Args) -> Result<()> {
                 controller,
                 cluster,
                 range,
+                other_network,
                 is_ours,
                 error_log: ErrorLog::default(),
             };
@@ -270,6 +284,7 @@ struct Shell {
     controller: Controller,
     cluster: ClusterController,
     range: RangeController,
+    other_network: OtherNetwork,
     /// Whether the router is known to be in the cluster of the nodes.
     is_ours: watch::Sender<bool>,
     error_log: ErrorLog,
@@ -312,6 +327,7 @@ impl Shell {
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));
         }
+        problems.extend(self.other_network.problems(&status));
         self.router.report(Source::Nodes, problems).await;
         for action in self.controller.decide(nodes, &status, affiliation, Instant::now().into_std()) {
             if let Err(error) = self.apply(action.clone()).await {

@@ -194,6 +194,11 @@ impl PodIndex {
         })
     }
 
+    /// Returns a pod that has this address in its status, if no other router has a lease for it.
+    pub fn unleased_pod(&self, address: IpAddr) -> Option<&str> {
+        self.reporters.get(address).next().filter(|_| self.lessors.get(address).next().is_none())
+    }
+
     /// Returns whether the pod has changed.
     fn set_pod(&mut self, name: &Arc<str>, pod: Option<KnownPod>) -> bool {
         if self.pods.get(name) == pod.as_ref() {

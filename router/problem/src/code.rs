@@ -211,6 +211,10 @@ codes! {
     StaticAddressUnprotected = "static-address-unprotected" [],
     /// A container's names and labels are too large to gossip, so other hosts do not know them.
     LabelsTooLarge = "labels-too-large" [],
+    /// The CNI configuration of another network sorts before Weft's, so new pods of the node use that network.
+    CniConfigShadowed = "cni-config-shadowed" [],
+    /// A pod is on another network, where Weft neither encrypts its traffic nor enforces its policies.
+    PodOnOtherNetwork = "pod-on-other-network" [],
     /// The pod range overlaps the service CIDR of Kubernetes, so pods cannot reach those services.
     ServiceCidrOverlap = "service-cidr-overlap" [],
     /// kube-proxy's `clusterCIDR` does not cover the pod range, so services do not see the addresses of their clients.

@@ -61,6 +61,13 @@ fn pairs(overview: &Overview<'_>, from: &str, to: &str) -> Result<Vec<(IpAddr, I
     let clients = policies.resolved().addresses_called(from, &workloads, policies.pods())?;
     let servers = policies.resolved().addresses_called(to, &workloads, policies.pods())?;
     check_count(clients.len() * servers.len())?;
+    for address in clients.iter().chain(&servers).flatten() {
+        if let Some(pod) = policies.pods().unleased_pod(*address).filter(|_| workloads.is_outside(*address)) {
+            return Err(ApiError::failed(format!(
+                "no verdict: the pod {pod} is on another network, where Weft enforces no policy; see `weft status` on its node"
+            )));
+        }
+    }
     let mut pairs = Vec::new();
     for client in &clients {
         pairs.extend(servers.iter().filter_map(|server| same_family(client, server)));

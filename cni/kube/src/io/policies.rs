@@ -22,6 +22,7 @@ use weft_api::{ApiError, ErrorCode, PodAddresses, Problem, Request};
 use weft_kube::confirmation::{Confirmations, LocalPod, Namespace, Snapshot};
 use weft_kube::egress;
 use weft_kube::node::PEER_ANNOTATION;
+use weft_kube::other_network::LocalPods;
 use weft_kube::pods::CachedPod;
 use weft_kube::policies::{CachedNode, Cluster, Updates};
 use weft_policy::{Kind, Object, labels};
@@ -57,12 +58,14 @@ struct Caches {
 }
 
 /// Keeps the local router's policies up to date. No pod may start unless the router `is_ours`. Never returns.
+/// Sends the addresses of this node's pods to `pods_here`.
 pub(crate) async fn serve(
     client: Client,
     node: String,
     router: Router,
     pod: Option<PodDirectory>,
     mut is_ours: watch::Receiver<bool>,
+    pods_here: watch::Sender<LocalPods>,
 ) -> Infallible {
     let mut known = Caches::watch(&client, node);
     let mut confirmations = Confirmations::default();
@@ -91,6 +94,9 @@ pub(crate) async fn serve(
                 let Some(cluster) = known.cluster() else { continue };
                 if let Some(Err(error)) = pod.as_ref().map(PodDirectory::mark_synced) {
                     pusher.error_log.log(format!("{error:#}"));
+                }
+                if !pusher.updates.are_only_remote() {
+                    pods_here.send_replace(status_addresses(&pusher.updates, &cluster));
                 }
                 let pods = if *is_ours.borrow() { local_pods(&pusher.updates, &cluster) } else { Vec::new() };
                 for namespace in confirmations.handle_pods(&pods) {
@@ -188,6 +194,10 @@ fn local_addresses(updates: &Updates, cluster: &Cluster<'_>) -> PodAddresses {
         }
     }
     addresses
+}
+
+fn status_addresses(updates: &Updates, cluster: &Cluster<'_>) -> LocalPods {
+    updates.local_pods(cluster).map(|(name, pod)| (name.to_owned(), pod.addresses.clone())).collect()
 }
 
 fn local_pods(updates: &Updates, cluster: &Cluster<'_>) -> Vec<LocalPod> {

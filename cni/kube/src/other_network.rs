@@ -1,0 +1,107 @@
+//! Finds out whether the pods of this node use Weft, or another network.
+//!
+//! Both problems are expected during a migration, so neither makes the router unready or fails its trial.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use weft_api::{Attachment, Code, Problem};
+
+/// How long a pod may have an address but no attachment. Its status lags while it ends, and after a reboot.
+const GRACE: Duration = Duration::from_secs(10);
+const GUIDE: &str = "docs/migrate-from-flannel.md";
+
+/// The addresses in the status of each pod on this node, by `NAMESPACE/NAME`.
+pub type LocalPods = BTreeMap<String, Box<[IpAddr]>>;
+
+/// Checks the CNI configuration that the runtime uses, which is the first in its directory.
+pub fn check_configuration(file: &str, text: &str) -> Option<Problem> {
+    // Multus sorts first too, and names Weft's configuration or plugin if it delegates to Weft.
+    if text.contains("weft") {
+        return None;
+    }
+    Some(Problem::warning(
+        Code::CniConfigShadowed,
+        file,
+        format!("new pods of this node do not use Weft, because the CNI configuration {file} sorts first"),
+        format!("if that network is gone, delete the file; otherwise follow {GUIDE}"),
+    ))
+}
+
+/// Tracks since when pods have had an address that the router has not given them.
+#[derive(Debug, Default)]
+pub struct ForeignPods(BTreeMap<String, Instant>);
+
+impl ForeignPods {
+    /// Compares the pods with the router's attachments, and reports those on another network.
+    pub fn check(&mut self, pods: &LocalPods, attachments: &[Attachment], now: Instant) -> Option<Problem> {
+        let names: BTreeSet<String> =
+            attachments.iter().filter_map(|one| one.pod.as_ref()).map(ToString::to_string).collect();
+        let addresses: BTreeSet<IpAddr> =
+            attachments.iter().flat_map(|one| &one.addresses).map(ipnet::IpNet::addr).collect();
+        let before = std::mem::take(&mut self.0);
+        for (name, own) in pods {
+            // A pod that has Weft as a second network is attached under its name, with another address.
+            let is_attached = names.contains(name) || own.iter().any(|address| addresses.contains(address));
+            if !own.is_empty() && !is_attached {
+                self.0.insert(name.clone(), before.get(name).copied().unwrap_or(now));
+            }
+        }
+
+        let mut foreign = self.0.iter().filter(|(_, since)| **since + GRACE <= now);
+        let (first, _) = foreign.next()?;
+        let subject = match foreign.count() {
+            0 => format!("the pod {first} is"),
+            others => format!("{} pods of this node, such as {first}, are", others + 1),
+        };
+        Some(Problem::error(
+            Code::PodOnOtherNetwork,
+            "pods",
+            format!("{subject} on another network, where Weft neither encrypts nor enforces policies"),
+            format!(
+                "once this node uses Weft's CNI configuration, drain it or delete those pods; see {GUIDE}"
+            ),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn assert_problem(found: Option<Problem>, code: Code) -> Problem {
+        assert_eq!(json!(found)["code"], code.as_str());
+        found.unwrap()
+    }
+
+    #[test]
+    fn a_configuration_is_reported_unless_it_leads_to_weft() {
+        assert_problem(check_configuration("10-flannel.conflist", "{}"), Code::CniConfigShadowed);
+        let multus = r#"{"type": "multus", "clusterNetwork": "/etc/cni/net.d/10-weft.conflist"}"#;
+        assert_eq!(check_configuration("00-multus.conf", multus), None);
+    }
+
+    #[test]
+    fn a_pod_is_reported_while_it_keeps_an_address_without_an_attachment() {
+        #[expect(clippy::disallowed_methods, reason = "virtual time starts somewhere")]
+        let start = Instant::now();
+        let attached = json!([{
+            "id": "1", "netns": "", "interface": "eth0", "mac": "", "addresses": ["10.32.0.2/12"], "state": "ok",
+        }]);
+        let attached: Vec<Attachment> = serde_json::from_value(attached).unwrap();
+        let mut pods = LocalPods::from([
+            ("a/moved".to_owned(), [[10, 32, 0, 2].into()].into()),
+            ("a/old".to_owned(), [[10, 244, 0, 2].into()].into()),
+            ("a/pending".to_owned(), [].into()),
+        ]);
+        let mut foreign = ForeignPods::default();
+        assert_eq!(foreign.check(&pods, &attached, start), None, "it may be ending");
+        let problem = assert_problem(foreign.check(&pods, &attached, start + GRACE), Code::PodOnOtherNetwork);
+        assert!(problem.message.starts_with("the pod a/old is on another network"));
+        pods.remove("a/old");
+        assert_eq!(foreign.check(&pods, &attached, start + GRACE), None);
+    }
+}
