@@ -57,8 +57,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weft}
 subjects:
   - {kind: ServiceAccount, name: weft, namespace: kube-system}
 ---
-# Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_TRUSTED_SUBNETS, … Without WEFT_RANGE, a new
-# cluster picks a pod range that is not in use. After a change:
+# The pool is here because an admission policy reads it too. The other settings are in the DaemonSet. After a change:
 #   kubectl -n kube-system rollout restart daemonset weft
 apiVersion: v1
 kind: ConfigMap
@@ -66,7 +65,6 @@ metadata:
   name: weft
   namespace: kube-system
 data:
-  WEFT_SECRET_FILE: "/etc/weft/secret"
   # Unused addresses in the nodes' LAN, to be assigned as VIPs to LoadBalancer services:
   # WEFT_SERVICE_POOL: "192.0.2.50-192.0.2.59"
 ---
@@ -117,7 +115,11 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           envFrom:
             - configMapRef: {name: weft}
-          env:
+          # Every flag of `weft launch` has an environment variable: WEFT_MTU, WEFT_RANGE, WEFT_TRUSTED_SUBNETS, … All
+          # containers need them. `kubectl rollout undo` takes back a change such as this one:
+          #   kubectl -n kube-system set env daemonset/weft WEFT_MTU=1400
+          env: &settings
+            - {name: WEFT_SECRET_FILE, value: /etc/weft/secret}
             - {name: WEFT_POD_DIR, value: /run/pod}
             # The remedies in `weft status` name this pod.
             - name: WEFT_POD_NAME
@@ -126,9 +128,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: WEFT_NICKNAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # These two are set per node, in the file that weft-kube writes.
-            - {name: WEFT_PEERS, value: ""}
-            - {name: WEFT_SITE, value: ""}
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             # Pods use the cluster DNS instead of the router's.
             - {name: WEFT_NO_DNS, value: "true"}
           securityContext:
@@ -161,10 +162,7 @@ spec:
           command: [/usr/local/bin/weft-kube, run]
           envFrom:
             - configMapRef: {name: weft}
-          env:
-            - {name: WEFT_POD_DIR, value: /run/pod}
-            - name: NODE_NAME
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          env: *settings
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false
@@ -188,6 +186,7 @@ spec:
           args: [--bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
           envFrom:
             - configMapRef: {name: weft}
+          env: *settings
           securityContext:
             privileged: false
             allowPrivilegeEscalation: false

@@ -107,8 +107,6 @@ fn the_uninstaller_takes_the_place_of_the_routers() -> Result<()> {
 
 #[test]
 fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Result<()> {
-    let documents = documents(&text("weft.yaml")?)?;
-    let file = find(&documents, "ConfigMap")?["data"]["WEFT_SECRET_FILE"].clone();
     let (pod, containers) = pod("weft.yaml")?;
     let volume =
         list(&pod["volumes"]).iter().find(|volume| volume["name"] == "secret").context("no volume")?;
@@ -116,6 +114,8 @@ fn no_router_starts_without_the_secret_unless_the_setting_is_taken_out() -> Resu
     let router = containers.iter().find(|container| container["name"] == "weft").context("no router")?;
     let mount = list(&router["volumeMounts"]).iter().find(|mount| mount["name"] == "secret");
     let dir = mount.and_then(|mount| mount["mountPath"].as_str()).context("it is not mounted")?;
+    let setting = list(&router["env"]).iter().find(|variable| variable["name"] == "WEFT_SECRET_FILE");
+    let file = setting.context("the setting is missing")?["value"].clone();
     ensure!(file == format!("{dir}/secret"), "{file} is not in {dir}");
     Ok(())
 }

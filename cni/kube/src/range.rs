@@ -53,7 +53,7 @@ impl Networks {
         );
         let example = self.choose(&[]).map(|free| format!(", such as {free}")).unwrap_or_default();
         let advice = format!(
-            "set another WEFT_RANGE in the ConfigMap weft{example}, and follow \"Change the pod CIDR\" in \
+            "set another WEFT_RANGE in the DaemonSet{example}, and follow \"Change the pod CIDR\" in \
              docs/kubernetes.md"
         );
         Some(Problem::error(Code::ServiceCidrOverlap, range, text, advice))
@@ -103,7 +103,7 @@ pub fn differs_from_record(range: &str, recorded: &str) -> Option<Problem> {
     let text = format!("this node uses the pod range {range}, but a new node would get {recorded}");
     let remedy = format!(
         "if the other nodes use {range} too, delete the ConfigMap weft-range, which Weft then recreates; otherwise \
-         set WEFT_RANGE in the ConfigMap weft to their range, and delete this node's Weft pod"
+         set WEFT_RANGE in the DaemonSet to their range"
     );
     (range != recorded).then(|| Problem::warning(Code::RecordedRangeDiffers, recorded, text, remedy))
 }

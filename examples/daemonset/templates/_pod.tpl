@@ -5,8 +5,7 @@
   {{- $image := printf "%s:%v" $values.image.repository $values.image.tag -}}
   {{- with $values.image.digest -}}{{- $image = printf "%s@%s" $image . -}}{{- end -}}
 
-  {{- /* Routers read their settings only at startup, so a checksum annotation triggers a rollout. */ -}}
-  {{- $_ := set .template.metadata "annotations" (merge (dict "weft.dev/settings" (toJson .settings | sha256sum)) (default dict $values.podAnnotations)) -}}
+  {{- $_ := set .template.metadata "annotations" (default dict $values.podAnnotations) -}}
   {{- $_ = set $pod "nodeSelector" $values.nodeSelector -}}
   {{- if hasKey $values "tolerations" -}}{{- $_ = set $pod "tolerations" $values.tolerations -}}{{- end -}}
   {{- with $values.affinity -}}{{- $_ = set $pod "affinity" . -}}{{- end -}}
@@ -14,6 +13,12 @@
 
   {{- range $container := concat $pod.containers (default list $pod.initContainers) -}}
     {{- $_ = set $container "image" $image -}}
+    {{- $env := list -}}
+    {{- range $name, $value := $.settings -}}{{- $env = append $env (dict "name" $name "value" $value) -}}{{- end -}}
+    {{- range $container.env -}}
+      {{- if not (or (hasKey $.settings .name) (eq .name "WEFT_SECRET_FILE")) -}}{{- $env = append $env . -}}{{- end -}}
+    {{- end -}}
+    {{- if not $values.uninstall -}}{{- $_ = set $container "env" $env -}}{{- end -}}
     {{- $_ = set $container "imagePullPolicy" $values.image.pullPolicy -}}
     {{- $_ = set $container "resources" (dig $container.name dict (default dict $values.resources)) -}}
   {{- end -}}

@@ -14,7 +14,7 @@
   {{- $text = replace "serviceaccount:kube-system:" (printf "serviceaccount:%s:" $.Release.Namespace) $text -}}
   {{- $object := fromYaml $text -}}
   {{- if eq $object.kind "ConfigMap" -}}
-    {{- $_ := set $object "data" $settings -}}
+    {{- $_ := set $object "data" (pick $settings "WEFT_SERVICE_POOL") -}}
   {{- else if eq $object.kind "DaemonSet" -}}
     {{- if and $.Values.updateStrategy (not $.Values.uninstall) -}}
       {{- $_ := set $object.spec "updateStrategy" $.Values.updateStrategy -}}

@@ -167,7 +167,7 @@ impl Host {
     fn check_is_unmanaged(&self) -> anyhow::Result<()> {
         ensure!(
             self.setting("managed") != Some("true"),
-            "the DaemonSet runs this router; change its ConfigMap or its Secret"
+            "the DaemonSet runs this router; change its variables or its Secret"
         );
         Ok(())
     }

@@ -82,7 +82,7 @@ impl Host {
             Installation::Service => format!("`{key}` in /etc/weft/weft.toml"),
             Installation::Manual { .. } => format!("--{key}"),
             Installation::DaemonSet { .. } => {
-                format!("WEFT_{} in the ConfigMap weft", key.to_uppercase().replace('-', "_"))
+                format!("WEFT_{} in the DaemonSet", key.to_uppercase().replace('-', "_"))
             }
         }
     }

@@ -37,7 +37,7 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Rejects a range that would discard the ring of the `saved` one, unless the administrator has named that. In
-/// Kubernetes, the ConfigMap changes the range of all nodes, and the rollout's trial guards against a mistake.
+/// Kubernetes, the DaemonSet changes the range of all nodes, and the rollout's trial guards against a mistake.
 fn check_ring_is_kept(config: &Config, saved: Ipv4Net) -> Result<(), ConfigError> {
     let is_kept = config.range.is_some_and(|range| range.contains(&saved));
     if is_kept || config.managed || config.former_range == Some(saved) {

@@ -4,7 +4,7 @@ helm() { cluster helm -n "$namespace" "$@"; }
 
 objects() { # prints the objects on stdin in normal form, without the fields that only the chart has
   kubectl create --dry-run=client -o json -f - |
-    jq -sS 'map(del(.spec.template.metadata.annotations)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
+    jq -sS 'map(del(.spec.template.metadata.annotations, .data)) | sort_by(.kind, .metadata.name) | if length < 8 then error else . end'
 }
 
 renders_the_manifest() {

@@ -4,12 +4,14 @@ with_dirs() { # FILE: as examples/daemonset/README.md says for a distribution wi
   sed -e "s|path: /opt/cni/bin|path: $CNI_BIN|" -e "s|path: /etc/cni/net.d|path: $CNI_CONF|" "$1"
 }
 
+with_setting() { sed "s|^\( *\)env: &settings|&\n\1  - {name: $1, value: \"$2\"}|"; } # NAME VALUE: edits a manifest
+
 manifest() { # without the setting that names the secret's file, nothing is encrypted. There, all routers also have a list of peers
   with_dirs "$chart/weft.yaml" | sed "s|^  # WEFT_SERVICE_POOL: .*|  WEFT_SERVICE_POOL: \"$LAN.50-$LAN.53, $LAN6:50/127\"|" | case $mode in
-    encrypted) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_THREADS: "4"|' ;; # as on a node with four CPUs
-    clear) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"|' ;; # this is the first node itself
-    native) sed 's|^  WEFT_SECRET_FILE: .*|  WEFT_PEERS: "172.31.7.11"\n  WEFT_NATIVE_ROUTING: "eth0"|' ;;
-    dual) sed 's|^  WEFT_SECRET_FILE: .*|&\n  WEFT_IPV6_PREFIX: "fd00:32::/96"|' ;;
+    encrypted) with_setting WEFT_THREADS 4 ;; # as on a node with four CPUs
+    clear) with_setting WEFT_PEERS 172.31.7.11 | sed /WEFT_SECRET_FILE/d ;; # this is the first node itself
+    native) with_setting WEFT_PEERS 172.31.7.11 | with_setting WEFT_NATIVE_ROUTING eth0 | sed /WEFT_SECRET_FILE/d ;;
+    dual) with_setting WEFT_IPV6_PREFIX fd00:32::/96 ;;
     ipvs) sed 's/periodSeconds: 5/periodSeconds: 60/' ;; # an exec probe takes an emulated node several seconds
     *) cat ;;
   esac
@@ -70,7 +72,7 @@ all_on() { # DATAPATH: do all nodes use it?
 
 routed_machine() { # as docs/kubernetes.md says, with a next hop that has neither pod
   local name worked=0
-  ours patch configmap weft --patch '{"data": {"WEFT_ROUTED_SUBNETS": "172.31.7.0/24"}}' && ours rollout restart daemonset/weft &&
+  ours set env daemonset/weft WEFT_ROUTED_SUBNETS=172.31.7.0/24 &&
     rolled_out && on outside ip route replace "$(weft node1 status ipam -o json | jq -r .range)" via 172.31.7.13 || return 1
   for name in near far; do
     soon on outside curl -fsS -m 2 "http://$(address $name):8080/hostname" &&

@@ -12,7 +12,7 @@ has_range() { # RANGE: on every node
 kube_log() { ours logs daemonset/weft -c kube; }
 
 bad_range_is_refused() { # on a new cluster
-  manifest | sed 's|^data:|&\n  WEFT_RANGE: "10.96.0.0/16"|' | kubectl apply -f - && create_secret &&
+  manifest | with_setting WEFT_RANGE 10.96.0.0/16 | kubectl apply -f - && create_secret &&
     soon says "overlaps the service CIDR (10.96.0.0/12)" kube_log && ! on node1 ip link show weft && delete_all && soon says "No resources" routers
 }
 

@@ -108,7 +108,9 @@ exchanged() { # IMAGE.tar MANIFEST SILENCE LOST: replaces the running build with
   local name
   name=$(tar -xOf "$1" manifest.json | jq -r '.[0].RepoTags[0]')
   cluster load "$1" && traffic
-  with_dirs "$2" | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
+  # An earlier manifest expects this setting in the ConfigMap.
+  ! encrypts || ours patch configmap weft --patch '{"data": {"WEFT_SECRET_FILE": "/etc/weft/secret"}}'
+  if [ "$2" = "$chart/weft.yaml" ]; then manifest; else with_dirs "$2"; fi | sed "s|image: .*|image: $name|" | kubectl create --dry-run=client -o json -f - |
     jq 'select(.kind == "DaemonSet") | del(.metadata.namespace)' | ours apply -f - && rolled_out && arrived "${@:3}"
 }
 
@@ -140,10 +142,10 @@ replaced_secret() { # each kubelet delivers it at a time of its own
   return $result
 }
 
-first_secret() { # the restart is for the setting that names the file. From then on, pods need their routers
+first_secret() { # the rollout is for the setting that names the file. From then on, pods need their routers
   local mode=encrypted new
   new=$("$programs/weft" secret generate)
   traffic
-  manifest | kubectl apply -f - && secret "$new" none && ours rollout restart daemonset/weft && rolled_out &&
+  secret "$new" none && manifest | kubectl apply -f - && rolled_out &&
     secret "$new" && soon all_use "$new" && soon all_on sleeve && arrived 1 300
 }

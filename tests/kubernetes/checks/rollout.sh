@@ -1,6 +1,5 @@
 # Rollouts that go wrong, and nodes that lack the API server or their peers. `traffic` and `arrived` are in restarts.sh.
 
-set_setting() { ours patch configmap weft --patch "{\"data\": {\"$1\": $2}}"; } # NAME JSON
 has_one_new_pod() { [ "$(routers -o name | wc -l)" = $(($(nodes | wc -w) + 1)) ]; }
 undo() { ours rollout undo daemonset/weft && rolled_out; }
 local_status() { on "$1" "$programs/weft" status -o json; } # NODE: needs no API server
@@ -26,13 +25,12 @@ missing_image() {
   ours set image daemonset/weft '*=weft.invalid/weft:missing' && stalls ImagePull routers && arrived 0.5 0
 }
 
-bad_setting() { # NAME VALUE TEXT SILENCE LOST: `kubectl describe` must show the text
+bad_setting() { # NAME VALUE TEXT SILENCE LOST: `kubectl describe` must show the text, and the rollback must undo the setting
   local stalled=0
   old_routers=$(router_ids)
   traffic
-  set_setting "$1" "\"$2\"" && ours rollout restart daemonset/weft &&
-    stalls "$3" ours describe pods -l app.kubernetes.io/name=weft || stalled=1
-  set_setting "$1" null && arrived "${@:4}" && return $stalled
+  ours set env daemonset/weft "$1=$2" && stalls "$3" ours describe pods -l app.kubernetes.io/name=weft || stalled=1
+  ! says "$1" ours set env daemonset/weft --list && arrived "${@:4}" && return $stalled
 }
 
 unreachable_port() {

@@ -18,6 +18,8 @@ impl Launcher {
     pub(crate) fn command(&self) -> Result<Command> {
         let mut command = Command::new(weft_api::sibling_program("weft")?);
         command.args(["launch", "--managed", "--config"]).arg(self.files.settings_path());
+        // The file has this node's peers and site. The variables, which are the cluster's, would override them.
+        command.env_remove("WEFT_PEERS").env_remove("WEFT_SITE");
         let range = self.range.clone().map_or_else(|| self.files.range(), Ok)?;
         // Without IPAM there is no ring to found, and no address that two clusters could both allocate.
         let id = self.files.cluster_id()?;
@@ -35,7 +37,7 @@ impl Launcher {
         let status = self.command()?.arg("--check").stdout(Stdio::null()).status();
         ensure!(
             status.context("cannot start the router")?.success(),
-            "this pod does not take over the node: correct the ConfigMap or the Secret weft, or roll back"
+            "this pod does not take over the node: correct the settings or the Secret weft, or roll back"
         );
         Ok(())
     }

@@ -105,7 +105,7 @@ impl Supervisor {
         })
     }
 
-    /// Runs until the pod is deleted. Fails if the router cannot start, so that the kubelet reads the ConfigMap again.
+    /// Runs until the pod is deleted. Fails if the router cannot start, so that the kubelet shows why.
     pub(crate) async fn run(mut self) -> Result<()> {
         self.probe.set_unready("waiting for the container `kube` to read the cluster: see its log");
         tokio::select! {

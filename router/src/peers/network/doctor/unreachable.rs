@@ -299,9 +299,9 @@ fn target_problem(network: &Network, dial: &ConnectionView) -> Option<Problem> {
         }
     };
     let remedy = match host.installation {
-        // The targets are made from the Node objects and the ConfigMap.
+        // The targets are made from the Node objects and `WEFT_PEERS`.
         Installation::DaemonSet { .. } => {
-            Remedy::new(format!("{check}; if it is gone for good, delete its Node, or its entry in the ConfigMap weft"))
+            Remedy::new(format!("{check}; if it is gone for good, delete its Node, or its entry in WEFT_PEERS"))
         }
         // Without its only target, a router stays alone, or even founds a cluster of its own.
         _ if network.mesh.cluster_id().is_none() || network.mesh.records().next().is_none() => {
