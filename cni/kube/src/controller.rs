@@ -18,6 +18,8 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// Staggers the removal of lost peers: each router waits this long per live router whose name sorts before its own.
 /// Concurrent removals are still safe, because the routers agree on one owner for each address.
 const RANK_DELAY: Duration = Duration::from_secs(5);
+/// How long a node may lack a router before it takes no more pods. A restart or a hand-over is quicker.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(5);
 
 /// A side effect for the caller to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +67,8 @@ pub struct Controller {
     restarted_for: Option<(String, bool)>,
     /// When lost peers were first seen, or when their removal was last tried.
     lost_since: Option<Instant>,
+    /// Since when no router has run on this node.
+    down_since: Option<Instant>,
     busy: bool,
 }
 
@@ -80,6 +84,7 @@ impl Controller {
             sent_targets: None,
             restarted_for: None,
             lost_since: None,
+            down_since: None,
             busy: true,
         }
     }
@@ -105,6 +110,20 @@ impl Controller {
         }
     }
 
+    /// Handles a pass in which this pod has no router. Keeps the scheduler away unless another pod of the node has one.
+    pub fn handle_no_router(&mut self, nodes: &Nodes, runs_elsewhere: bool, now: Instant) -> Option<Action> {
+        if runs_elsewhere {
+            self.down_since = None;
+            return None;
+        }
+        let since = *self.down_since.get_or_insert(now);
+        let here = nodes.get(&self.name)?;
+        if here.network != Network::Available || now < since + OUTAGE_LIMIT {
+            return None;
+        }
+        Some(Action::PatchNode { peer: here.peer.clone()?, network: Network::Down })
+    }
+
     /// Compares the cluster's nodes with the router's status, and returns the actions to apply in order.
     pub fn decide(
         &mut self,
@@ -113,6 +132,7 @@ impl Controller {
         affiliation: Affiliation,
         now: Instant,
     ) -> Vec<Action> {
+        self.down_since = None;
         if affiliation == Affiliation::Other {
             self.busy = true;
             return Vec::from_iter(nodes.get(&self.name).and_then(|here| patch(here, status, affiliation)));
@@ -221,7 +241,9 @@ fn patch(here: &Node, status: &Status, affiliation: Affiliation) -> Option<Actio
     let network = match (affiliation, here.network) {
         (Affiliation::Other, _) => Network::OtherCluster,
         (Affiliation::Ours, _) if status.ready => Network::Available,
-        (_, Network::Available) if is_same_peer || !status.attachments.is_empty() => Network::Available,
+        (_, Network::Available | Network::Down) if is_same_peer || !status.attachments.is_empty() => {
+            here.network
+        }
         (_, Network::Unknown) => Network::Unknown,
         (_, _) => Network::Joining,
     };

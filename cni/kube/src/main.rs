@@ -28,11 +28,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
+use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
-use weft_api::Request;
+use weft_api::{Request, Status};
 use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
@@ -194,7 +195,7 @@ async fn run(args: Args) -> Result<()> {
             let is_ours = watch::Sender::new(false);
             let controller =
                 Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
-            let router = Router::new(pod.as_ref().map_or(args.socket, PodDirectory::router_socket));
+            let router = Router::new(pod.as_ref().map_or(args.socket.clone(), PodDirectory::router_socket));
             let pods = watch::Sender::new(LocalPods::new());
             let other_network = OtherNetwork::new(args.cni_conf_dir, pods.subscribe());
             let policies = io::policies::serve(
@@ -211,6 +212,7 @@ async fn run(args: Args) -> Result<()> {
             let shell = Shell {
                 node,
                 api,
+                socket: args.socket,
                 router,
                 files,
                 settings,
@@ -278,6 +280,8 @@ async fn prepare(
 struct Shell {
     node: String,
     api: ApiServer,
+    /// The socket of the node's router, whichever pod runs it.
+    socket: PathBuf,
     router: Router,
     files: Files,
     settings: Settings,
@@ -317,8 +321,7 @@ impl Shell {
     }
 
     async fn reconcile(&mut self, nodes: &Nodes) -> Result<()> {
-        ensure!(self.router.exists(), "waiting for the router of this pod");
-        let status = self.router.status().await?;
+        let status = self.status(nodes).await?;
         let (affiliation, step) = self.cluster.check(nodes, &status).await;
         let is_ours = affiliation == Affiliation::Ours;
         self.is_ours.send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
@@ -343,6 +346,20 @@ impl Shell {
         }
         self.error_log.clear();
         Ok(())
+    }
+
+    /// Returns the status of this pod's router. If no pod of the node has a router, marks the node.
+    async fn status(&mut self, nodes: &Nodes) -> Result<Status> {
+        let status = self.router.status().await;
+        if status.is_err() {
+            let runs_elsewhere = UnixStream::connect(&self.socket).await.is_ok();
+            let now = Instant::now().into_std();
+            if let Some(action) = self.controller.handle_no_router(nodes, runs_elsewhere, now) {
+                self.apply(action).await?;
+            }
+            ensure!(self.router.exists(), "waiting for the router of this pod");
+        }
+        status
     }
 
     /// Replaces the range and the peers that another cluster has left for the router's next start.

@@ -38,6 +38,8 @@ pub enum Network {
     Unknown,
     /// The router has joined the cluster.
     Available,
+    /// The router has joined the cluster, but does not run.
+    Down,
     /// The node has a new router, which has not joined yet.
     Joining,
     /// The router has the state of another cluster.
@@ -47,7 +49,7 @@ pub enum Network {
 impl Node {
     /// The name of the node's peer, if that has joined the cluster.
     pub fn member(&self) -> Option<&str> {
-        self.peer.as_deref().filter(|_| self.network == Network::Available)
+        self.peer.as_deref().filter(|_| matches!(self.network, Network::Available | Network::Down))
     }
 
     /// Creates a node with the site and gateway role from its labels.

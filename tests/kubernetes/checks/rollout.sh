@@ -131,6 +131,14 @@ never_joined() { # node4 is behind a closed port, and at first shares its addres
   ready node/node4 && remove_node node4 && rm -rf "$K/now/nodes/node4" && return $result
 }
 
+broken_router() { # after a reboot, the router of node3 cannot lock its state
+  local state=/var/lib/weft result=0
+  on node3 sh -c "rm $state/lock && mkdir $state/lock" && cluster gone node3 && cluster start node3 &&
+    soon says WeftIsDown kubectl get node node3 -o json && soon says network-unavailable kubectl get node node3 -o json || result=1
+  on node3 rmdir $state/lock
+  ours delete "$(router node3)" && has_joined node3 && rolled_out && return $result
+}
+
 deleted_first() { manifest | kubectl delete -f - && uninstalled; }
 third_pod() { run_on node3 third && ready pod/third && rolled_out; }
 
@@ -149,5 +157,6 @@ rollout_checks() {
   holds "ClusterNetworkPolicy holds in whichever version is served" policy_versions
   holds "a node is not Ready before it has joined, and reports an address that it shares" never_joined
   holds "a rollout that loses the API server pauses traffic for at most 0.5 s" outage_in_rollout
+  holds "a node whose router cannot start takes no pods" broken_router
   holds "uninstall.yaml leaves nothing behind, although the manifest was deleted first" deleted_first
 }

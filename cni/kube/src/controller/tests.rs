@@ -262,3 +262,22 @@ fn members_survive_a_restart() {
     scene.lose("c"); // while the controller was down
     assert_eq!(scene.removed_within(Duration::from_secs(1)), Some([peer("c")].into()));
 }
+
+#[test]
+fn a_node_without_a_router_takes_no_pods_but_stays_a_member() {
+    let mut scene = Scene::new(&["a", "b"]);
+    let mut without_router = |runs_elsewhere| {
+        scene.now += OUTAGE_LIMIT;
+        scene.controller.handle_no_router(&scene.nodes, runs_elsewhere, scene.now)
+    };
+    assert_eq!([true, true, false, true, false].map(&mut without_router), [const { None }; 5]);
+    let patch = |network| Action::PatchNode { peer: peer("a"), network };
+    assert_eq!(without_router(false), Some(patch(Network::Down)));
+
+    scene.nodes.get_mut("a").unwrap().network = Network::Down;
+    assert_eq!(scene.nodes["a"].member(), Some("pa"));
+    scene.status.ready = false;
+    assert_eq!(scene.decide(), []);
+    scene.status.ready = true;
+    assert_eq!(scene.decide(), [patch(Network::Available)]);
+}

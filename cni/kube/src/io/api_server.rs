@@ -19,8 +19,9 @@ use super::watch_cache::WatchCache;
 /// The node condition that network plugins clear. Some clouds set it on new nodes, which blocks scheduling there.
 const CONDITION: &str = "NetworkUnavailable";
 /// The states of that condition, each with its status, reason and message.
-const STATES: [(Network, &str, &str, &str); 3] = [
+const STATES: [(Network, &str, &str, &str); 4] = [
     (Network::Available, "False", "WeftIsReady", "the router of this node is ready"),
+    (Network::Down, "True", "WeftIsDown", "the router of this node does not run: see the log of its pod"),
     (
         Network::Joining,
         "True",
