@@ -128,6 +128,7 @@ faults() {
   holds "after ${REPLACED:-3} replaced machines nothing is lost" replaced "${REPLACED:-3}"
   [ "$mode" != encrypted ] || holds "a routed machine and the pods of every node reach each other" routed_machine
   [ "$mode" != encrypted ] || holds "all routers follow a replaced Secret, without a restart or a lost ping" replaced_secret
+  [ "$mode" != encrypted ] || holds "a plain host joins with a token, and its container and the pods reach each other" plain_host
   [ "$mode" != clear ] || holds "an unencrypted cluster gets its first secret, and pods go on talking" first_secret
 }
 

@@ -82,6 +82,15 @@ routed_machine() { # as docs/kubernetes.md says, with a next hop that has neithe
   return $worked
 }
 
+plain_host() { # as docs/kubernetes.md says
+  local cli=$programs/weft container result=0
+  ours exec ds/weft -c weft -- weft token | on outside "$cli" join - && on outside ip netns add app &&
+    container=$(on outside "$cli" attach app | grep -om1 '^[0-9.]*') &&
+    soon on outside ip netns exec app curl -fsS -m 2 "http://$(address far):8080/hostname" &&
+    soon pod near ping -c 1 -W 1 "$container" || result=1
+  on outside "$cli" uninstall --yes && return $result
+}
+
 connectivity_test() {
   nsenter --net=/run/netns/k8s-node1 "$programs/weft" connectivity-test --outside=172.31.7.1:8088 --timeout="${TIMEOUT}s" \
     --kubectl="$K/conda/bin/kubectl" --kubeconfig="$K/now/etc/admin.conf"
