@@ -1,5 +1,5 @@
-# The migration guides for Flannel and Weave, on two nodes. Every command runs twice. After each, all pods must reach
-# each other and a service, by address and by name, so that a reader can stop at any step.
+# The migration guides for Flannel and Weave, on two nodes, under a policy and with requests running. Every command runs
+# once. After each, all pods must reach each other and a service, by address and by name, so that a reader can stop at any step.
 
 old_daemonset() { # NAMESPACE NAME COMMAND
   cat <<YAML
@@ -19,7 +19,7 @@ spec:
 YAML
 }
 
-old_network() { # flannel|weave, with three pods and their service
+old_network() { # flannel|weave, with three pods, their service and a client
   local daemonset=(kube-flannel kube-flannel-ds "sleep infinity")
   [ "$1" = flannel ] || daemonset=(kube-system weave-net "nc -kl 6782 & nc -kl 6783 & nc -ukl 6783") # the ports of its router
   on node1 "$here/old-network.sh" "$1" && on node2 "$here/old-network.sh" "$1" && old_daemonset "${daemonset[@]}" | apply &&
@@ -35,8 +35,28 @@ spec:
   template:
     metadata: {labels: {name: web}}
     spec:
+      terminationGracePeriodSeconds: 3
+      containers: [{name: server, image: "local/tools:1", lifecycle: {preStop: {exec: {command: [sleep, "2"]}}}}]
+---
+{apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {name: web}}}}
+---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: ours}, spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: client}
+spec:
+  selector: {matchLabels: {name: client}}
+  template:
+    metadata: {labels: {name: client}}
+    spec:
       terminationGracePeriodSeconds: 0
-      containers: [{name: server, image: "local/tools:1"}]
+      containers:
+        - name: client
+          image: local/tools:1
+          command: [bash, -c, 'curl -fs -m 2 --rate 10/s -w "%{stderr}%{exitcode}\n" "http://$WEB_SERVICE_HOST/hostname?[1-100000]" >/dev/null 2>>/log/requests']
+          volumeMounts: [{name: log, mountPath: /log}]
+      volumes: [{name: log, hostPath: {path: /run/client, type: DirectoryOrCreate}}]
 YAML
 }
 
@@ -73,35 +93,63 @@ typed() { # LINE
   # Without a deadline, a drain or a rollout could wait for ever.
   [[ $1 != *" drain "* && $1 != *" rollout status "* ]] || set -- "$1 --timeout=${TIMEOUT}s"
   case $1 in
+    '$ weft connectivity-test') own_test ;;
     '$ '*) (weft() { "$programs/weft" "$@"; } && cd "$K/now/reader" && eval "${1#'$ '}") ;;
     'each # '*) for node in $(nodes); do on "$node" sh -c "${1#*# }" || return 1; done ;;
     *) on "${1%% #*}" sh -c "${1#*# }" ;;
   esac
 }
 
-configure_kube_proxy() { # as the guide and `weft status` say
-  local range node
-  range=$(weft node1 status ipam -o json | jq -r .range)
-  soon says "set clusterCIDR of kube-proxy to $range" weft node1 status -o json || return 1
-  sed "s|^clusterCIDR: .*|clusterCIDR: $range|" "$K/now/etc/proxy.yaml" >"$K/now/proxy.yaml"
+clear_cluster_cidr() { # of kube-proxy, as the guide says
+  local node
+  soon problem node1 outside-cluster-cidr || return 1
+  sed 's|^clusterCIDR: .*|clusterCIDR: ""|' "$K/now/etc/proxy.yaml" >"$K/now/proxy.yaml"
   for node in $(nodes); do cluster signal "$node" kube-proxy KILL; done
   mv "$K/now/proxy.yaml" "$K/now/etc/"
   for node in $(nodes); do cluster proxy "$node"; done
 }
 
-move() { # NETWORK PAGE HEADING
-  local line lines
-  old_network "$1" && soon all_talk || return 1
-  mapfile -t lines < <(steps "$2" "$3")
-  for line in "${lines[@]}"; do
+reports_old_network() { # no node has switched yet
+  local node name
+  read -r node name < <(kubectl get pods -l name=web -o 'jsonpath={.items[0].spec.nodeName} {.items[0].metadata.name}{"\n"}')
+  soon problem "$node" cni-config-shadowed && soon problem "$node" pod-on-other-network &&
+    soon says "no verdict" weft "$node" policy test "default/$name" "default/$name" 8080
+}
+
+follow() { # LINE...
+  local line
+  for line; do
     echo "$line"
-    if [[ $line = *"delete --ignore-not-found daemonset"* && $PODS ]]; then configure_kube_proxy || return 1; fi
-    typed "$line" && typed "$line" && soon all_talk || return 1
-    if [[ $line = *"uncordon node1" ]]; then mix || return 1; fi
+    typed "$line" && soon all_talk || return 1
   done
-  local attached pods name
-  attached=$(weft node1 status attachments -o json && weft node2 status attachments -o json) && pods=$(web_pods) || return 1
-  for name in $(cut -d' ' -f1 <<<"$pods"); do grep -q "$name" <<<"$attached" || { echo "$name has not moved"; return 1; }; done
-  [ "$(on node1 ls "$CNI_CONF")" = 10-weft.conflist ] && own_test &&
-    echo "= ${#lines[@]} commands; pods now have $(weft node1 status ipam -o json | jq -r .range)"
+}
+
+there_and_back() { # LINE...: these lines switch node1. It returns to the old network, and then switches again
+  local back
+  mapfile -t back < <(steps migrate-from-flannel.md "Go back")
+  follow "$@" && mix && soon lacks_problem node1 cni-config-shadowed && ! connectivity_test >"$K/now/early" 2>&1 &&
+    grep "on another network" "$K/now/early" && follow "${back[@]}" && soon problem node1 cni-config-shadowed && follow "$@" && mix
+}
+
+requests() { for node in $(nodes); do on "$node" sh -c 'cat /run/client/requests 2>/dev/null; [ -z "$0" ] || : >/run/client/requests' "${1:-}"; done; } # [forget]
+
+move() { # NETWORK PAGE HEADING
+  local at lines attached name all failures
+  old_network "$1" && soon all_talk && ready pod -l name=client || return 1
+  requests forget >/dev/null 2>&1
+  mapfile -t lines < <(steps "$2" "$3")
+  for ((at = 0; at < ${#lines[@]}; at++)); do
+    case ${lines[at]} in
+      *iptables*) reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}" ;;
+      *"drain node1"*) there_and_back "${lines[@]:at:3}" && at=$((at + 2)) ;;
+      *) follow "${lines[at]}" ;;
+    esac || return 1
+  done
+  attached=$(local_status node1 && local_status node2) || return 1
+  for name in $(kubectl get pods -A -o json | jq -r '.items[] | select(.spec.hostNetwork != true and .metadata.deletionTimestamp == null) | .metadata.name'); do
+    grep -q "$name" <<<"$attached" || { echo "$name has not moved"; return 1; }
+  done
+  read -r all failures < <(requests | awk '$1 { failed++ } END { print NR, failed + 0 }')
+  echo "= ${#lines[@]} commands; $failures of $all requests failed"
+  [ "$(on node1 ls "$CNI_CONF")" = 10-weft.conflist ] && [ $((failures * 100)) -lt "$all" ]
 }
