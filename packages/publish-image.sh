@@ -1,6 +1,6 @@
 #!/bin/sh
 # publish-image.sh REPOSITORY: pushes the images of `make release` as the multi-arch image REPOSITORY:VERSION, then
-# writes Kubernetes manifests pinned to its digest into target/dist. Needs buildah, logged in to the registry.
+# writes Kubernetes manifests and a chart pinned to its digest into target/dist. Needs buildah, logged in to the registry.
 set -eu
 cd "$(dirname "$0")/.."
 repository=${1:?name a repository of yours, such as registry.example.org/weft}
@@ -17,5 +17,6 @@ manifest push --all --format v2s2 --digestfile "$work/digest" weft "docker://$re
 pin="s#weft.invalid/weft:latest#$repository:$version@$(cat "$work/digest")#"
 sed "$pin" examples/daemonset/weft.yaml >"$dist/weft.yaml"
 sed "$pin" examples/daemonset/uninstall.yaml >"$dist/weft-uninstall.yaml"
+packages/chart.sh "$dist/weft-chart-$version.tgz" "$repository" "$version" "$(cat "$work/digest")"
 cd "$dist"
 sha256sum weft* >SHA256SUMS

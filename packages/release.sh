@@ -53,6 +53,8 @@ for arch; do
   packages/sbom.sh weft-cli weft-cni weft-docker weft-kube weft-connectivity >"$dist/$name.cdx.json"
 done
 
+[ -n "${ONLY_ARCHIVE:-}" ] || packages/chart.sh "$dist/weft-chart-$version.tgz"
+
 cd "$dist"
 sha256sum weft* >SHA256SUMS
 du -k "$dist"/*

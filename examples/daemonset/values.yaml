@@ -32,6 +32,10 @@ tolerations:
   - {operator: Exists, effect: NoExecute}
 
 podAnnotations: {}
+podLabels: {}
+
+# With this class, a rollout preempts a pod on a full node. docs/upgrading.md has an alternative.
+priorityClassName: system-node-critical
 
 # Without `maxSurge`, a node's encrypted traffic stops until its new pod runs.
 updateStrategy:

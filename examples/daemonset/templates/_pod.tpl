@@ -6,6 +6,9 @@
   {{- with $values.image.digest -}}{{- $image = printf "%s@%s" $image . -}}{{- end -}}
 
   {{- $_ := set .template.metadata "annotations" (default dict $values.podAnnotations) -}}
+  {{- /* The selector's label wins. */ -}}
+  {{- $_ = merge .template.metadata.labels (default dict $values.podLabels) -}}
+  {{- $_ = set $pod "priorityClassName" $values.priorityClassName -}}
   {{- $_ = set $pod "nodeSelector" $values.nodeSelector -}}
   {{- if hasKey $values "tolerations" -}}{{- $_ = set $pod "tolerations" $values.tolerations -}}{{- end -}}
   {{- with $values.affinity -}}{{- $_ = set $pod "affinity" . -}}{{- end -}}

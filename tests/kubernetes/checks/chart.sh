@@ -19,10 +19,10 @@ renders_the_manifest() {
 helm_install() { # the tag does not exist, so only the digest can find the image
   local digest
   digest=$(on node1 ctr -n k8s.io images list | awk '$1 == "weft.invalid/weft:latest" { print $3 }')
-  kubectl label nodes --all network=weft &&
-    helm install weft "$chart" --create-namespace --set "image.repository=weft.invalid/by-digest,image.tag=1,image.digest=$digest" \
+  kubectl label nodes --all network=weft && "$root/packages/chart.sh" "$K/now/chart.tgz" weft.invalid/by-digest 1 "$digest" &&
+    helm install weft "$K/now/chart.tgz" --create-namespace \
       --set "cni.binDir=$CNI_BIN,cni.confDir=$CNI_CONF,imagePullSecrets[0].name=registry" \
-      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi,podAnnotations.team=network \
+      --set nodeSelector.network=weft,resources.kube.limits.memory=200Mi,podAnnotations.team=network,podLabels.team=network \
       --set "tolerations[0].operator=Exists,updateStrategy.rollingUpdate.maxSurge=1" \
       --set-json 'affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution=[{"weight": 1, "preference": {}}]' &&
     create_secret && rolled_out && apply "$here/pods.yaml" && apply "$here/far.yaml" && ready pod/near pod/far &&
@@ -30,7 +30,7 @@ helm_install() { # the tag does not exist, so only the digest can find the image
     soon has_range "$PODS" && ours get "$(router node1)" -o json | jq -e '.spec | .imagePullSecrets == [{name: "registry"}] and .nodeSelector.network == "weft"
       and .containers[1].resources.limits.memory == "200Mi"' &&
     ours get daemonset weft -o json | jq -e '.spec | .updateStrategy.rollingUpdate.maxSurge == 1 and (.template |
-      .metadata.annotations.team == "network" and .spec.tolerations == [{operator: "Exists"}] and .spec.affinity.nodeAffinity != null)'
+      .metadata.annotations.team == "network" and .metadata.labels.team == "network" and .spec.tolerations == [{operator: "Exists"}] and .spec.affinity.nodeAffinity != null)'
 }
 
 is_limited() { # the admission policy must know the account in this namespace. (kubectl reads a node first, so it needs a group.)
@@ -60,6 +60,19 @@ helm_bad_upgrade() { # no router starts with this setting
     helm rollback weft && rolled_out && arrived 0.5 0
 }
 
+has_router_pending() { routers -o json | jq -e 'any(.items[].status.conditions[]?; .reason == "Unschedulable")'; }
+
+full_node() { # as docs/upgrading.md says. With the router, the pod requests all but 50m of the CPUs of node2
+  local used free old
+  kubectl create priorityclass weft --value=1000000000 --preemption-policy=Never &&
+    helm upgrade weft "$chart" --reuse-values --set priorityClassName=weft && rolled_out || return 1
+  used=$(kubectl describe node node2 | awk '$1 == "cpu" { print $2 + 0 }') free=$(($(nproc) * 1000 - used - 50)) old=$(router node2)
+  kubectl run large --image=local/tools:1 --override-type=strategic --overrides="{\"spec\": {\"nodeName\": \"node2\",
+    \"terminationGracePeriodSeconds\": 0, \"containers\": [{\"name\": \"large\", \"resources\": {\"requests\": {\"cpu\": \"${free}m\"}}}]}}" &&
+    ready pod/large && ours rollout restart daemonset/weft && soon has_router_pending && sleep 5 && ours delete "$old" && rolled_out &&
+    ready pod/large && kubectl delete pod large
+}
+
 helm_uninstall() { # as README says
   helm upgrade --install weft "$chart" --reuse-values --set uninstall=true && rolled_out && helm uninstall weft && nothing_left
 }
@@ -71,5 +84,6 @@ chart_checks() {
   holds "the token of weft-kube is limited there, too" soon is_limited
   holds "an upgrade and its rollback reach every router, and pause traffic for at most 0.5 s" helm_upgrade
   holds "a bad upgrade stops at the first node, and costs nothing" helm_bad_upgrade
+  holds "with a class that never preempts, a rollout spares the pods of a full node" full_node
   holds "the chart leaves nothing behind" helm_uninstall
 }
