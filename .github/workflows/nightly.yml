@@ -47,3 +47,22 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory '*'
       - run: make test-nightly PARTS="${{ matrix.parts }}"
+
+  # "Try it in kind" of docs/kubernetes.md, which also covers kubeadm, containerd 2 and cgroup v2.
+  kind:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: >-
+          docker run --rm --volume "$PWD:/weft" --workdir /weft rust:1.95.0-bookworm
+          sh -c "git config --global --add safe.directory '*' && rustup target add x86_64-unknown-linux-musl && make image"
+      - run: echo "$PWD/target/static/x86_64/bin" >>"$GITHUB_PATH"
+      - run: kind create cluster --config examples/daemonset/kind.yaml
+      - run: kind load image-archive target/image/weft.tar
+      - run: kubectl apply -f examples/daemonset/weft.yaml
+      - run: kubectl -n kube-system create secret generic weft --from-literal=secret="$(weft secret generate)"
+      - run: kubectl -n kube-system rollout status daemonset weft --timeout=5m
+      - run: weft connectivity-test
