@@ -169,13 +169,16 @@ impl Reconciler {
         let mut unlisted = Unlisted::default();
         let mut last_error = String::new();
         let mut failing_since = None;
+        let mut follows_event = false;
         loop {
             match self.scan(&mut unlisted).await {
                 Ok(pause) => {
                     failing_since = None;
+                    // Docker sends an event before it updates its list of containers, so look again soon.
+                    let pause = if follows_event { RETRY_INTERVAL } else { pause };
                     let next = unlisted.poll_timeout().map(Instant::from).into_iter();
                     let next = next.fold(Instant::now() + pause, Instant::min);
-                    let _ = timeout_at(next, self.needs_scan.notified()).await; // Either is a reason to scan.
+                    follows_event = timeout_at(next, self.needs_scan.notified()).await.is_ok();
                 }
                 Err(error) => {
                     unlisted = Unlisted::default();
