@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use weft_api::{Problem, Role, Status};
+use weft_api::{Code, Problem, Role, Status};
 use weft_tests::command::Outcome;
 use weft_tests::deadline;
 
@@ -110,7 +110,10 @@ fn find(
             return Ok(read(fleet, at, &printed, taken));
         };
         // An unreachable peer is for an admin to remove.
-        let mut own = status.problems.iter().filter(|problem| problem.is_error() && problem.peers.is_empty());
+        let mut own = status
+            .problems
+            .iter()
+            .filter(|problem| problem.is_error() && problem.code != Code::PeerUnreachable);
         let step = own.find_map(|problem| {
             commands(at, problem).or_else(|| read(fleet, at, &problem.remedy.text, taken))
         });
