@@ -83,7 +83,7 @@ spec:
       # Encrypted traffic needs a router, so the old pod stays until the new one has taken over and works.
       maxSurge: 10%
       maxUnavailable: 0
-  minReadySeconds: 2
+  # The trial in the readiness probe replaces minReadySeconds, with which the controller may overlook the last old pod.
   template:
     metadata:
       labels: {app.kubernetes.io/name: weft}
