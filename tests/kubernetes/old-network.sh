@@ -17,6 +17,7 @@ case $1 in
     ip address add "$own.1/12" dev weave
     ip link add vxlan-6784 up master weave type vxlan id 1 dstport 6784 remote "172.31.7.1$there" dev eth0 ;;
 esac
+sysctl -qw net.bridge.bridge-nf-call-iptables=1 # both need it for services
 iptables -t nat -A POSTROUTING -s $range ! -d $range -j MASQUERADE
 iptables -t nat -A POSTROUTING ! -s $range -d $range -j MASQUERADE
 cat >"/etc/cni/net.d/10-$1.conflist" <<END
