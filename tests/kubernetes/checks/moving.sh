@@ -124,11 +124,13 @@ follow() { # LINE...
   done
 }
 
+has_no_test_pod() { ! says weft-test- kubectl get pods --all-namespaces >/dev/null; }
+
 there_and_back() { # LINE...: these lines switch node1. It returns to the old network, and then switches again
   local back
   mapfile -t back < <(steps migrate-from-flannel.md "Go back")
   follow "$@" && mix && soon lacks_problem node1 cni-config-shadowed && ! connectivity_test >"$K/now/early" 2>&1 &&
-    grep "on another network" "$K/now/early" && follow "${back[@]}" && soon problem node1 cni-config-shadowed && follow "$@" && mix
+    grep "on another network" "$K/now/early" && soon has_no_test_pod && follow "${back[@]}" && soon problem node1 cni-config-shadowed && follow "$@" && mix
 }
 
 requests() { for node in $(nodes); do on "$node" sh -c 'cat /run/client/requests 2>/dev/null; [ -z "$0" ] || : >/run/client/requests' "${1:-}"; done; } # [forget]

@@ -15,8 +15,9 @@ fn drain(world: &mut World, at: usize) -> Vec<Ipv4Addr> {
 
 #[test]
 fn an_address_that_a_router_with_another_range_lists_is_neither_allocated_nor_claimed() {
-    let mut world = World::mesh(40, 3, "10.32.0.0/27");
-    let used = world.get(2, "old").unwrap();
+    let mut world = World::mesh(40, 3, "10.32.0.0/25");
+    let used = Ipv4Addr::new(10, 32, 0, 20);
+    world.claim(2, "old", &used.to_string()).unwrap();
     world.run(500);
     for at in 0..2 {
         world.kill(at);

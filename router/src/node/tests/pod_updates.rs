@@ -44,8 +44,12 @@ impl Shop {
 
     /// Adds or changes the pod `shop/NUMBER`, and returns the router's outputs.
     fn set_pod(&mut self, number: u8, identity: Identity) -> Vec<Output> {
+        self.set_pod_at([10, 32, 0, 100 + number], number, identity)
+    }
+
+    fn set_pod_at(&mut self, address: [u8; 4], number: u8, identity: Identity) -> Vec<Output> {
         let name = format!("shop/{number}").into();
-        let pod = RemotePod { name, identity, peer: None, addresses: [[10, 40, 0, number].into()].into() };
+        let pod = RemotePod { name, identity, peer: None, addresses: [address.into()].into() };
         let pods = PodChanges { updated: vec![pod], deleted: Vec::new() };
         let since = Some(self.revision);
         self.revision += 1;
@@ -110,4 +114,12 @@ fn a_silent_weft_kube_is_an_error_and_its_policies_stay() {
     shop.set_pod(1, shop.other);
     let problems = shop.bench.node.metrics(shop.bench.now).status.problems;
     assert!(problems.iter().all(|problem| problem.code != Code::KubernetesStale));
+}
+
+#[test]
+fn a_pod_on_another_network_gets_no_verdict() {
+    let mut shop = Shop::new();
+    shop.set_pod_at([10, 244, 0, 2], 1, shop.other);
+    let error = shop.bench.evaluate("shop/web", "shop/1", "80").unwrap_err();
+    assert!(error.message.contains("shop/1 is on another network"), "{error}");
 }
