@@ -131,11 +131,11 @@ never_joined() { # node4 is behind a closed port, and at first shares its addres
   ready node/node4 && remove_node node4 && rm -rf "$K/now/nodes/node4" && return $result
 }
 
-broken_router() { # after a reboot, the router of node3 cannot lock its state
-  local state=/var/lib/weft result=0
-  on node3 sh -c "rm $state/lock && mkdir $state/lock" && cluster gone node3 && cluster start node3 &&
+broken_router() { # only the router of node3 reads this setting, because only that node reboots
+  local result=0
+  ours patch configmap weft --patch '{"data": {"WEFT_MTU": "large"}}' && cluster gone node3 && cluster start node3 &&
     soon says WeftIsDown kubectl get node node3 -o json && soon says network-unavailable kubectl get node node3 -o json || result=1
-  on node3 rmdir $state/lock
+  ours patch configmap weft --patch '{"data": {"WEFT_MTU": null}}'
   ours delete "$(router node3)" && has_joined node3 && rolled_out && return $result
 }
 
