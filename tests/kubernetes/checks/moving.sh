@@ -65,12 +65,12 @@ web_pods() { # prints the name and the address of each, if all three run
     jq -er '.items | select(length == 3 and all(.status.phase == "Running"))[] | "\(.metadata.name) \(.status.podIP)"'
 }
 
-all_talk() {
+all_talk() { # the service is asked several times, because each connection gets one of its pods
   local pods name
   pods=$(web_pods) || return 1
   for name in $(cut -d' ' -f1 <<<"$pods"); do
     # shellcheck disable=SC2046 # one argument for each pod
-    pod "$name" bash -c 'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' - web $(sed 's/.* //; s/$/:8080/' <<<"$pods") ||
+    pod "$name" bash -c 'for to; do curl -fsS -m 3 -o /dev/null "http://$to/hostname" || exit 1; done' - web{,,,,,} $(sed 's/.* //; s/$/:8080/' <<<"$pods") ||
       return 1
   done
 }
@@ -121,6 +121,7 @@ follow() { # LINE...
   for line; do
     echo "$line"
     typed "$line" && soon all_talk || return 1
+    echo "$(requests | grep -cvx 0) requests have failed so far"
   done
 }
 
@@ -142,7 +143,7 @@ move() { # NETWORK PAGE HEADING
   mapfile -t lines < <(steps "$2" "$3")
   for ((at = 0; at < ${#lines[@]}; at++)); do
     case ${lines[at]} in
-      *iptables*) reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}" ;;
+      *"table ip migration"*) reports_old_network && { [ -z "$PODS" ] || clear_cluster_cidr; } && follow "${lines[at]}" ;;
       *"drain node1"*) there_and_back "${lines[@]:at:3}" && at=$((at + 2)) ;;
       *) follow "${lines[at]}" ;;
     esac || return 1
