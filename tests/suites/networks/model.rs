@@ -114,7 +114,10 @@ impl Model<'_> {
     /// The owner of an egress IP, or an announcer, may enlarge IPv6 fragments to the MTU of its NIC, which exceeds that
     /// of a container.
     fn may_exceed_mtu(&self, path: &Path, server: &Server) -> bool {
-        let is_remote = |host| self.client.is_some_and(|client| client.host != host);
+        let is_remote = |host| match self.flow.client {
+            Party::Host(own) => own != host,
+            Party::Container(_) | Party::Machine(_) => self.client.is_some_and(|client| client.host != host),
+        };
         let leaves_elsewhere = |source: &Address| {
             matches!(source, Address::Vip(..)) || matches!(*source, Address::Nic(host, _) if is_remote(host))
         };
