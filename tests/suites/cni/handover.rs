@@ -177,7 +177,7 @@ fn a_pod_that_cannot_take_over_leaves_the_node_to_the_old_one() -> Result<()> {
 
         fabric.block_udp(&[7000])?;
         let blocked = cluster.start("blocked", &[("WEFT_PORT", "7000")])?;
-        blocked.wait_probe("the router reaches 0 of the 1 peers")?;
+        blocked.wait_probe("the router reaches no peer")?;
         ensure!(old.probe()? == "ready");
         fs::write(cluster.path("weft.toml"), "site = \"elsewhere\"\n")?;
         blocked.wait_probe("this pod has given the node back")?;
