@@ -164,6 +164,11 @@ impl Membership {
         &self.tickets
     }
 
+    /// Drops the tickets of a lost identity. Peers would take them for forgeries, and refuse even an admin.
+    pub(crate) fn keep_tickets_of(&mut self, router: &PublicKey) {
+        self.tickets.retain(|ticket| ticket.is_genuine(self.scheme, router));
+    }
+
     pub(crate) fn set_ticket(&mut self, ticket: Ticket) {
         self.tickets.retain(|other| other.certificate.ca != ticket.certificate.ca);
         self.tickets.insert(0, ticket);

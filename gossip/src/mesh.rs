@@ -103,8 +103,9 @@ impl Mesh {
             config.cluster_id,
             config.cluster_entries,
         );
-        let membership =
-            Membership::new(config.identity.scheme(), config.membership, (config.unix_time, now));
+        let scheme = config.identity.scheme();
+        let mut membership = Membership::new(scheme, config.membership, (config.unix_time, now));
+        membership.keep_tickets_of(config.identity.signing_key());
         let psk = keyring::psk(cluster_entries.authorities());
         let session = SessionConfig { identity: config.identity, psk, hello: Hello::OURS, introduction };
         let mut mesh = Self {

@@ -48,6 +48,15 @@ fn perform(fleet: &mut Fleet, task: Task) -> Result<usize> {
 }
 
 #[test]
+fn a_promoted_member_returns_after_it_has_lost_its_identity() -> Result<()> {
+    scenario(|fabric| {
+        let mut fleet = Fleet::start(fabric)?;
+        perform(&mut fleet, Task::Promote(1))?;
+        perform(&mut fleet, Task::LoseFile(1, "/var/lib/weft/identity")).map(drop)
+    })
+}
+
+#[test]
 fn every_law_detects_its_sabotage() -> Result<()> {
     fn breaks<T>(result: Result<T>, words: &str) -> Result<()> {
         let error = format!("{:#}", result.err().with_context(|| format!("no law says {words:?}"))?);
