@@ -1,6 +1,7 @@
 //! The paths to one peer. Each path is measured separately, and one is selected to carry frames. The direct path can
 //! spread its traffic over several lanes (UDP source ports).
 
+mod lanes;
 mod measured;
 
 pub(crate) use measured::MeasuredPath;
@@ -16,6 +17,7 @@ use super::{
 };
 use crate::dataplane::Event;
 use crate::session::{Batch, SessionConfig};
+use lanes::Lanes;
 use measured::Stage;
 use std::{
     collections::VecDeque,
@@ -29,14 +31,6 @@ use weft_gossip::PeerName;
 const HIGH_LATENCY: Duration = Duration::from_millis(10);
 /// The maximum size of the chunk header of an unfragmented frame, in bytes.
 const MAX_FRAME_HEADER: usize = 3 + VNET_HEADER;
-/// The number of unacknowledged probes after which a lane is closed: one second, with a heartbeat every 250 ms.
-const MAX_UNACKED: u8 = 4;
-/// The minimum interval between probes of a lane. Each heartbeat ack triggers a probe, so without this limit a burst of
-/// delayed acks could close the lane.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a thread must be idle before it switches from lane 0 back to its own lane. By then, its earlier frames
-/// should have left the receiver's queues, so the switch causes no reordering.
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// All measured paths to one peer.
 pub(crate) struct MeasuredPaths {
@@ -93,14 +87,15 @@ impl MeasuredPaths {
         if has_lanes { self.lanes.choose(thread, now) } else { 0 }
     }
 
-    /// Records outgoing frames. The first frame after an idle period triggers a heartbeat, and a large datagram
-    /// schedules a path MTU check.
+    /// Records outgoing frames, which pay for heartbeats and probes.
     pub(crate) fn record_sent(&mut self, transmit: &Transmit, batch: &mut Batch) {
+        let bytes = transmit.lengths().iter().sum();
+        let longest = transmit.lengths().iter().copied().max().unwrap_or(0);
+        self.lanes.record_sent(batch.thread, bytes, longest);
         let Some(path) = self.in_use() else { return };
-        let largest =
-            transmit.lengths().iter().max().unwrap_or(&0) + usize::from(udp_overhead(transmit.to()));
+        let largest_packet = longest + usize::from(udp_overhead(transmit.to()));
         let needs_heartbeat = path.live.record_frame(batch.now);
-        let needs_mtu_check = path.mtu.sent(largest, batch.now);
+        let needs_mtu_check = path.mtu.sent(bytes, largest_packet, batch.now);
         if needs_heartbeat || needs_mtu_check {
             batch.mark_changed(self.peer);
         }
@@ -249,6 +244,13 @@ impl MeasuredPaths {
             Control::Heartbeat(heartbeat) => {
                 self.last_heartbeat = Some(LastHeartbeat::new(heartbeat, *arrival, batch.now));
                 self.send_ack(Control::HeartbeatAck(heartbeat), arrival, keys, batch);
+                // The peer tries a relay because the direct path fails. Find out before our next
+                // frame is lost there.
+                if !arrival.back.is_direct()
+                    && let Some(used) = self.in_use().filter(|used| used.path.is_direct())
+                {
+                    used.live.request_heartbeat(batch.now);
+                }
             }
             Control::HeartbeatAck(heartbeat) => self.handle_ack(heartbeat, keys, batch),
             Control::MtuProbe(probe) => self.send_ack(Control::MtuAck(probe), arrival, keys, batch),
@@ -301,12 +303,16 @@ impl MeasuredPaths {
 
     /// Probes the lanes if the acknowledged heartbeat was sent on the direct path.
     fn probe_lanes(&mut self, acked: Heartbeat, keys: &mut Keys, batch: &mut Batch) {
-        let direct = self.all.iter().find(|known| known.path.is_direct());
+        let direct = self.all.iter_mut().find(|known| known.path.is_direct());
         let direct = direct.filter(|path| path.number == acked.path && !self.other_site);
         let Some(MeasuredPath { route: Some(route), live, mtu, .. }) = direct else { return };
-        let length = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
-        for lane in self.lanes.probe(live.is_busy(batch.now), batch.now) {
+        let full = mtu.usable().saturating_sub(udp_overhead(route.to)).into();
+        for (lane, length) in self.lanes.probe(full, batch.now) {
             batch.send_control(keys, route, lane, Control::LaneProbe(lane), length);
+        }
+        // Only the ack of a heartbeat repeats a lost probe.
+        if self.lanes.awaits_ack() {
+            live.request_heartbeat(batch.now);
         }
     }
 
@@ -343,74 +349,5 @@ impl MeasuredPaths {
                 events.push_back(Event::Link { peer: self.peer, sample });
             }
         }
-    }
-}
-
-/// Lanes let two hosts use all their CPUs: each worker thread sends from its own UDP source port.
-///
-/// NICs and kernels spread received packets by port (RSS), as they do for VXLAN. Each lane also has its own counters,
-/// so a delayed lane does not fall out of the replay window. Lane 0 is the router's main port, which is always open.
-///
-/// A firewall or NAT may block the other ports. So each heartbeat ack on the direct path triggers full-size probes of
-/// the lanes, and a thread whose lane does not respond falls back to lane 0. It returns only after an idle period, to
-/// avoid reordering. Relayed paths and inter-site links use lane 0 only.
-struct Lanes {
-    /// The lanes, starting with lane 1.
-    all: Vec<Lane>,
-    next_probes: Instant,
-}
-
-#[derive(Clone)]
-struct Lane {
-    unacked: u8,
-    /// Whether the worker thread that owns this lane sent its last frame on it, rather than on lane 0.
-    is_used: bool,
-    /// The earliest time at which the thread can return to this lane without reordering frames.
-    usable_from: Instant,
-}
-
-impl Lanes {
-    /// Creates the lanes for `threads` workers. All except lane 0 start closed.
-    fn new(threads: u8, now: Instant) -> Self {
-        let closed = Lane { unacked: MAX_UNACKED, is_used: false, usable_from: now };
-        Self { all: vec![closed; threads.saturating_sub(1).into()], next_probes: now }
-    }
-
-    /// Returns the lane on which the given worker thread should send now: its own if usable, otherwise lane 0.
-    fn choose(&mut self, thread: u8, now: Instant) -> u8 {
-        let Some(lane) = self.lane(thread) else { return 0 };
-        lane.is_used = lane.unacked < MAX_UNACKED && (lane.is_used || now >= lane.usable_from);
-        lane.usable_from = now + PAUSE;
-        if lane.is_used { thread } else { 0 }
-    }
-
-    /// Returns the lanes to probe after a heartbeat ack. A busy path probes every lane; an idle path probes only the
-    /// lanes whose last probe is unacknowledged.
-    fn probe(&mut self, is_busy: bool, now: Instant) -> Vec<u8> {
-        let mut probed = Vec::new();
-        if now >= self.next_probes {
-            self.next_probes = now + PROBE_INTERVAL;
-            for (number, lane) in (1..).zip(&mut self.all).filter(|(_, lane)| is_busy || lane.unacked > 0) {
-                lane.unacked = lane.unacked.saturating_add(1);
-                probed.push(number);
-            }
-        }
-        probed
-    }
-
-    /// Handles the ack of a lane probe.
-    fn handle_ack(&mut self, number: u8) {
-        if let Some(lane) = self.lane(number) {
-            lane.unacked = 0;
-        }
-    }
-
-    /// Returns the number of open lanes, including lane 0.
-    fn count_open(&self) -> usize {
-        1 + self.all.iter().filter(|lane| lane.unacked < MAX_UNACKED).count()
-    }
-
-    fn lane(&mut self, number: u8) -> Option<&mut Lane> {
-        self.all.get_mut(usize::from(number.checked_sub(1)?))
     }
 }

@@ -9,7 +9,7 @@
 //!  Searching ──────────────────────────────────▶ Settled
 //!      ▲   the current size fails five times       │
 //!      ╰───────────────── Checking ◀───────────────╯
-//!                         every second while large datagrams are sent:
+//!                         while large datagrams are sent, every second under load:
 //!                         the current size, and larger ones once a minute
 //! ```
 //!
@@ -36,6 +36,12 @@ const CHECK: Duration = Duration::from_secs(60);
 /// The interval between path MTU checks while large datagrams are being sent. It is short enough to detect a reduced
 /// MTU before TCP's fourth retransmission, 3 s after the first loss.
 const BUSY_CHECK: Duration = Duration::from_secs(1);
+/// The bytes of traffic that pay for one byte of such a check.
+const TRAFFIC_PER_CHECK: usize = 8;
+/// The most checks that earlier traffic pays for. A black hole leaves only TCP's retransmissions.
+const SAVED_CHECKS: usize = 4;
+/// The bytes per second that checks take on a path with less traffic.
+const SPARSE_RATE: u32 = 200;
 /// The maximum number of probes per round.
 const WIDTH: usize = LADDER.len() + 1;
 
@@ -63,6 +69,8 @@ pub(crate) struct PathMtu {
     checked: Instant,
     /// When sizes above the current path MTU are next probed.
     full: Option<Instant>,
+    /// The bytes of traffic that have not paid for a check yet.
+    credit: usize,
     shrunk: u64,
 }
 
@@ -90,6 +98,7 @@ impl PathMtu {
             next: None,
             checked: now,
             full: None,
+            credit: 0,
             shrunk: 0,
         };
         search.search(FLOOR, u16::MAX, now);
@@ -127,15 +136,28 @@ impl PathMtu {
         self.search(FLOOR, u16::MAX, now);
     }
 
-    /// Records a sent IP packet of `size` bytes. Returns `true` if the packet is large and caused an MTU check to be
-    /// scheduled.
-    pub(crate) fn sent(&mut self, size: usize, now: Instant) -> bool {
-        let plans =
-            self.phase == Phase::Settled && self.next.is_none() && size > START.min(self.usable / 2).into();
-        if plans {
-            self.next = Some(now.max(self.checked + BUSY_CHECK));
+    /// Records that `bytes` were sent, in IP packets of at most `largest` bytes. Returns whether
+    /// that has brought the next check forward.
+    pub(crate) fn sent(&mut self, bytes: usize, largest: usize, now: Instant) -> bool {
+        self.credit = (self.credit + bytes).min(SAVED_CHECKS * self.check_cost());
+        if self.phase != Phase::Settled || largest <= START.min(self.usable / 2).into() {
+            return false;
         }
-        plans
+        let interval = if self.credit >= self.check_cost() {
+            BUSY_CHECK
+        } else {
+            Duration::from_secs(self.usable.into()) / SPARSE_RATE
+        };
+        let due = now.max(self.checked + interval);
+        let is_earlier = self.next.is_none_or(|next| due < next);
+        if is_earlier {
+            self.next = Some(due);
+        }
+        is_earlier
+    }
+
+    fn check_cost(&self) -> usize {
+        TRAFFIC_PER_CHECK * usize::from(self.usable)
     }
 
     /// Advances the search, and returns the probes to send now.
@@ -213,6 +235,7 @@ impl PathMtu {
             self.full = Some(now + CHECK);
         }
         self.phase = Phase::Checking;
+        self.credit = self.credit.saturating_sub(self.check_cost());
         let usable = self.usable;
         (self.low, self.high) = (FLOOR, if whole { u16::MAX } else { usable + 1 });
         let above = LADDER.iter().copied().filter(move |size| whole && *size > usable);
@@ -244,6 +267,10 @@ impl PathMtu {
     }
 
     fn settle(&mut self, now: Instant) {
+        // The first large datagrams after a search get their check without having paid for it.
+        if self.phase == Phase::Searching {
+            self.credit = self.credit.max(self.check_cost());
+        }
         self.phase = Phase::Settled;
         self.waiting.clear();
         self.full.get_or_insert(now + CHECK);
@@ -297,7 +324,8 @@ mod tests {
         fn busy(&mut self, limit: u16, time: Duration) {
             let end = self.now + time;
             while self.now < end {
-                self.mtu.sent(self.mtu.usable().into(), self.now);
+                let size = self.mtu.usable().into();
+                self.mtu.sent(size, size, self.now);
                 self.run(limit, Duration::from_millis(100));
             }
         }
@@ -345,16 +373,17 @@ mod tests {
     fn a_shrunk_path_is_found_before_the_fourth_retransmission_even_if_the_first_ones_came_during_a_check() {
         let mut path = Path::new();
         path.run(1500, Duration::from_secs(3));
+        path.mtu.sent(64 << 10, 1500, path.now);
         path.mtu.recheck(path.now);
         let probes = path.mtu.timeout(Some(RTT), path.now).unwrap();
         // The probe gets through, then the MTU drops, and the busy peer's ack arrives after two TCP retransmissions.
         for _ in 0..2 {
             path.now += Duration::from_millis(300);
-            path.mtu.sent(1500, path.now);
+            path.mtu.sent(1500, 1500, path.now);
         }
         path.mtu.handle_ack(probes.number, 1500, path.now);
         path.run(1300, Duration::from_millis(800));
-        path.mtu.sent(1500, path.now);
+        path.mtu.sent(1500, 1500, path.now);
         path.run(1300, Duration::from_millis(600));
         assert_eq!(path.mtu.shrunk(), 1);
     }
@@ -365,7 +394,7 @@ mod tests {
         path.run(1500, Duration::from_secs(3));
         let before = path.sent;
         path.run(1500, Duration::from_secs(600));
-        path.mtu.sent(100, path.now);
+        path.mtu.sent(100, 100, path.now);
         path.run(1500, Duration::from_secs(600));
         assert_eq!(path.sent, before);
         path.busy(1500, Duration::from_secs(60));

@@ -319,8 +319,11 @@ impl Datapaths {
     ) {
         let unreached = self.peers.iter().filter(|(_, peer)| peer.is_unreached());
         let unreached = unreached.map(|(name, _)| *name).collect();
+        let all_paths = self.peers.values().filter_map(|peer| peer.paths.as_ref());
+        let silent_peers = all_paths.filter(|paths| !paths.answers() && paths.has_direct()).count();
         let Some(peer) = self.peers.get_mut(&name) else { return };
         let Some(paths) = &mut peer.paths else { return };
+        paths.silent_peers = u32::try_from(silent_peers).unwrap_or(u32::MAX);
         let before = paths.all();
         paths.find_relays(&unreached, find);
         if paths.all() != before {

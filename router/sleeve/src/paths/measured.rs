@@ -10,10 +10,10 @@
 //!            700 ms
 //! ```
 //!
-//! A path that carries frames has a heartbeat every 250 ms, and the first frame after an idle period triggers one
-//! immediately. A failure is therefore detected within 700 ms (250 + 150 + 3 × 100), or 850 ms with an RTT above 75 ms.
-//! Detection takes longer only if the RTT exceeds 150 ms. An idle path has a heartbeat every ten seconds. The idle
-//! paths of a router are synchronised, so that hundreds of peers cause a single wakeup.
+//! Each frame pays for one heartbeat, and these are at least 250 ms apart. Under traffic, a failure
+//! is therefore detected within 700 ms (250 + 150 + 3 × 100), or 850 ms with an RTT above 75 ms.
+//! Detection takes longer only if the RTT exceeds 150 ms. An idle path has a heartbeat every ten
+//! seconds. The idle paths of a router are synchronised, so that all peers cause a single wakeup.
 //!
 //! Many paths share the same relays: two gateways carry the heartbeats of all host pairs between their sites, which is
 //! 250,000 pairs for 500 hosts each. So relayed paths have one heartbeat per minute when idle, and back off when down.
@@ -42,8 +42,11 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The heartbeat interval of an idle relayed path.
 const RELAYED_IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// A path counts as busy for this long after the last frame.
-const BUSY_FOR: Duration = Duration::from_secs(10);
+/// The most heartbeats that follow the last frame. A failure also stops the replies that would pay
+/// for them.
+const TRAILING_HEARTBEATS: u8 = 4;
+/// An inter-site link counts as busy for this long after the last frame.
+const LINK_BUSY_FOR: Duration = Duration::from_secs(10);
 /// The interval between retries, and between the first heartbeats on a new path.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The heartbeat interval of a path that is down.
@@ -129,7 +132,12 @@ impl MeasuredPath {
 
     /// Whether MTU probes may be sent. On an unresponsive path, every size would appear too large.
     fn may_search_mtu(&self) -> bool {
-        matches!(self.live.stage, Stage::Up | Stage::Trying)
+        match self.live.stage {
+            Stage::Up => true,
+            // A dead peer is tried through one relay after the other.
+            Stage::Trying => self.path.is_direct(),
+            Stage::Suspect | Stage::Down => false,
+        }
     }
 
     /// Returns the state of the path if it should be reported to the control plane again, and records it as reported.
@@ -213,6 +221,10 @@ pub(crate) struct Liveness {
     summary: Summary,
     retries: u8,
     last_ack: Option<Instant>,
+    last_heartbeat: Instant,
+    /// The number of heartbeats that frames have paid for, and that are yet to be sent.
+    credit: u8,
+    /// When an inter-site link last carried a frame.
     last_frame: Option<Instant>,
     /// When the path last came up, or carried a frame that was not a stray one.
     active_at: Instant,
@@ -237,6 +249,8 @@ impl Liveness {
             summary: Summary::default(),
             retries: 0,
             last_ack: None,
+            last_heartbeat: now,
+            credit: 0,
             last_frame: None,
             active_at: now,
             rtt: None,
@@ -303,18 +317,33 @@ impl Liveness {
         self.next = now;
     }
 
-    /// Records a frame, and returns whether the next heartbeat is now due earlier. The first frame after an idle period
-    /// triggers one immediately.
+    /// Schedules a heartbeat on a working path, as soon as [`BUSY_INTERVAL`] allows.
+    pub(crate) fn request_heartbeat(&mut self, now: Instant) {
+        if self.stage == Stage::Up {
+            self.next = self.next.min(now.max(self.last_heartbeat + BUSY_INTERVAL));
+        }
+    }
+
+    /// Records a frame, and returns whether the next heartbeat is now due earlier.
     pub(crate) fn record_frame(&mut self, now: Instant) -> bool {
         let planned = self.next;
+        if self.is_site_link {
+            self.record_link_frame(now);
+        } else if self.credit < TRAILING_HEARTBEATS {
+            self.credit += 1;
+            self.request_heartbeat(now);
+        }
+        self.next < planned
+    }
+
+    fn record_link_frame(&mut self, now: Instant) {
         if !self.is_busy(now) {
-            self.next = planned.min(now);
-        } else if self.is_site_link && self.stage == Stage::Up && self.last_frame != Some(now) {
+            self.next = self.next.min(now);
+        } else if self.stage == Stage::Up && self.last_frame != Some(now) {
             self.active_at = now;
-            self.next = planned.min(now + LINK_BUSY_INTERVAL);
+            self.next = self.next.min(now + LINK_BUSY_INTERVAL);
         }
         self.last_frame = Some(now);
-        self.next < planned
     }
 
     /// Handles a heartbeat ack. Returns the RTT sample, or `None` for a repeated or unknown ack.
@@ -351,10 +380,12 @@ impl Liveness {
         }
         let sequence = self.history.send(now);
         self.summary = self.history.summary(self.ack_timeout(), now);
+        self.last_heartbeat = now;
+        self.credit = self.credit.saturating_sub(1);
         self.next = match self.stage {
-            Stage::Trying if now < self.since + TRYING_FOR => now + RETRY_INTERVAL,
+            Stage::Trying if now < self.since + TRYING_FOR => now + self.trying_interval(now),
             Stage::Up if self.is_site_link => now + self.link_interval(now),
-            Stage::Up if self.is_busy(now) => now + BUSY_INTERVAL,
+            Stage::Up if self.credit > 0 => now + BUSY_INTERVAL,
             Stage::Up => self.next_idle(now),
             Stage::Trying | Stage::Suspect | Stage::Down => now + self.retry_silent_path(now),
         };
@@ -388,6 +419,11 @@ impl Liveness {
         if self.relayed { (silent / 4).clamp(DOWN_INTERVAL, LONGEST_DOWN_INTERVAL) } else { DOWN_INTERVAL }
     }
 
+    /// Returns the delay until the next heartbeat on a new path. On a relayed path it doubles.
+    fn trying_interval(&self, now: Instant) -> Duration {
+        if self.relayed { RETRY_INTERVAL + now.saturating_duration_since(self.since) } else { RETRY_INTERVAL }
+    }
+
     fn link_interval(&self, now: Instant) -> Duration {
         let Summary { lost, resolved, lost_recently, .. } = self.summary;
         let silence = now.saturating_duration_since(self.active_at);
@@ -400,9 +436,9 @@ impl Liveness {
         }
     }
 
-    /// Whether this path has carried a frame within the last `BUSY_FOR`.
-    pub(crate) fn is_busy(&self, now: Instant) -> bool {
-        self.last_frame.is_some_and(|sent| now < sent + BUSY_FOR)
+    /// Whether this inter-site link has carried a frame within the last [`LINK_BUSY_FOR`].
+    fn is_busy(&self, now: Instant) -> bool {
+        self.last_frame.is_some_and(|sent| now < sent + LINK_BUSY_FOR)
     }
 
     fn next_idle(&self, now: Instant) -> Instant {

@@ -22,6 +22,9 @@ const RELAY_DELAY: Duration = Duration::from_millis(300);
 /// a quarter of the time since a path last worked.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The least interval between two searches for one peer, for each peer that does not answer.
+/// When a rack fails, this limits a router to ten repeated searches a second.
+const INTERVAL_PER_SILENT_PEER: Duration = Duration::from_millis(100);
 /// The interval between relay searches for a peer that has a working relayed path but no direct path. The search is
 /// repeated because the set of gateways changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -70,6 +73,8 @@ pub(super) struct Paths {
     since: Instant,
     /// When the last relay search ran.
     searched: Option<Instant>,
+    /// The number of peers that answered on no path then.
+    pub(super) silent_peers: u32,
     /// Relays that were tried without success.
     silent_relays: BTreeSet<PeerName>,
 }
@@ -82,6 +87,7 @@ impl Paths {
             used: None,
             since: now,
             searched: None,
+            silent_peers: 0,
             silent_relays: BTreeSet::new(),
         }
     }
@@ -217,7 +223,7 @@ impl Paths {
     }
 
     /// Whether heartbeats are answered on any path.
-    fn answers(&self) -> bool {
+    pub(super) fn answers(&self) -> bool {
         self.candidates.iter().any(|known| matches!(known.state, PathState::Up { .. }))
     }
 
@@ -231,7 +237,8 @@ impl Paths {
         let soonest = self.since + if is_first_try { RELAY_DELAY } else { Duration::ZERO };
         let Some(searched) = self.searched else { return Some(soonest) };
         let silent = searched.saturating_duration_since(self.since);
-        let pause = (silent / 4).clamp(SEARCH_INTERVAL, LONGEST_SEARCH_INTERVAL);
+        let pause = (silent / 4).max(INTERVAL_PER_SILENT_PEER * self.silent_peers);
+        let pause = pause.clamp(SEARCH_INTERVAL, LONGEST_SEARCH_INTERVAL);
         Some(soonest.max(searched + if answers { REFRESH_INTERVAL } else { pause }))
     }
 

@@ -60,13 +60,52 @@ fn frames_leave_a_lane_that_falls_silent_and_return_only_after_a_pause() {
     blocked.set(0b0100);
     assert_eq!(stream(&mut net, 2, SECOND * 2)[105..], [Some(0); 95]);
     blocked.set(0);
+    // These frames pay for the jumbo probe that opens the lane again.
     assert_eq!(
-        stream(&mut net, 2, SECOND * 2),
-        [Some(0); 200],
+        stream(&mut net, 2, SECOND * 15),
+        [Some(0); 1500],
         "on its lane, a frame could overtake those before it"
     );
     net.run(MILLI * 100);
     assert_eq!(stream(&mut net, 2, SECOND), [Some(2); 100]);
+}
+
+/// Returns the bytes that the first node has sent since the last `clear`, with all headers.
+fn sent(net: &Net) -> usize {
+    let own = net.seen.iter().filter(|(from, ..)| *from == 0);
+    own.map(|(_, _, datagram)| 14 + 28 + datagram.len()).sum()
+}
+
+#[test]
+fn sparse_traffic_costs_at_most_a_kilobyte_a_second() {
+    for blocked in [0, 0b1110] {
+        for (length, pause) in [(100, 200), (100, 1000), (100, 9000), (1400, 500), (1400, 3000)] {
+            let (mut net, _) = behind_firewall(blocked);
+            net.run(SECOND * 45);
+            net.clear();
+            let mut frames = 0;
+            for thread in (0..4).cycle().take((45_000 / pause) as usize) {
+                net.nodes[0].data.begin_batch(thread, &mut Outputs::default());
+                let before = sent(&net);
+                net.capture(0, &frame(mac(0), mac(1), length, 1));
+                frames += sent(&net) - before;
+                net.capture(1, &frame(mac(1), mac(0), length, 1));
+                net.run(MILLI * pause);
+            }
+            let overhead = (sent(&net) - frames) / 45;
+            assert!(overhead <= 1000, "{overhead} B/s for {length} bytes every {pause} ms");
+        }
+    }
+}
+
+#[test]
+fn sparse_traffic_leaves_a_lane_that_falls_silent() {
+    let (mut net, blocked) = behind_firewall(0);
+    net.run(SECOND * 6);
+    blocked.set(0b0100);
+    assert_eq!(stream(&mut net, 2, MILLI * 10), [None]);
+    net.run(SECOND);
+    assert_eq!(stream(&mut net, 2, MILLI * 10), [Some(0)]);
 }
 
 #[test]

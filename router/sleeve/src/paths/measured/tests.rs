@@ -84,6 +84,26 @@ fn the_first_frame_after_a_pause_finds_out_whether_the_path_still_works() {
 }
 
 #[test]
+fn a_single_frame_costs_a_single_heartbeat() {
+    let mut path = Path::new();
+    path.run(SECOND * 11, false, true);
+    path.sent = 0;
+    path.live.record_frame(path.now);
+    path.run(SECOND * 8, false, true);
+    assert_eq!(path.sent, 1);
+}
+
+#[test]
+fn a_failure_that_stops_the_frames_is_detected_as_fast() {
+    for offset in (0..300).step_by(20) {
+        let mut path = Path::new();
+        path.run(SECOND * 2 + MILLI * offset, true, true);
+        path.run(MILLI * 702, false, false);
+        assert_eq!(path.live.stage(), Stage::Down);
+    }
+}
+
+#[test]
 fn idle_paths_have_six_heartbeats_a_minute_all_at_the_same_moment() {
     let mut path = Path::new();
     path.run(SECOND * 2, false, true);
