@@ -80,9 +80,18 @@ pub fn nft(netns: &Netns, rules: &str) -> Result<String> {
 /// # Errors
 /// When a rule has an unexpected offset, or `nft` fails.
 pub fn check_saved_ruleset(netns: &Netns) -> Result<()> {
-    // Four fields for which `nft` has no name, and three matches that come before the protocol's because they are cheaper.
-    const UNNAMED: [&str; 7] =
-        ["@th,64,128", "@th,208,48", "@th,64,32", "@nh,368,8", "@nh,0,32", "@nh,96,8", "@nh,128,8"];
+    // Six fields for which `nft` has no name, and three matches that come before the protocol's because they are cheaper.
+    const UNNAMED: [&str; 9] = [
+        "@th,64,128",
+        "@th,208,48",
+        "@th,64,8",
+        "@th,96,104",
+        "@th,64,32",
+        "@nh,368,8",
+        "@nh,0,32",
+        "@nh,96,8",
+        "@nh,128,8",
+    ];
     let saved = nft(netns, "list ruleset\n")?;
     let is_offset = |word: &str| word.starts_with('@') && word.contains(',') && !UNNAMED.contains(&word);
     let illegible: Vec<_> = saved.lines().filter(|line| line.split_whitespace().any(is_offset)).collect();

@@ -87,6 +87,10 @@ pub const ICMP_CODE: Field = payload(Transport, 1, 1);
 pub const NDP_TARGET: Field = payload(Transport, 8, 16);
 /// The link-layer address in the first option of a neighbour solicitation or advertisement.
 pub const NDP_MAC: Field = payload(Transport, 26, 6);
+/// The type of the first record of an MLDv2 report (RFC 3810).
+pub const MLD_RECORD_TYPE: Field = payload(Transport, 8, 1);
+/// The group of that record.
+pub const MLD_RECORD_GROUP: Field = payload(Transport, 12, 16);
 /// The flags and reserved bytes that follow the UDP header (RFC 7348).
 pub const VXLAN_FLAGS: Field = payload(Transport, 8, 4);
 /// The first byte after an ARP packet that is padded to the minimum size of an Ethernet frame.

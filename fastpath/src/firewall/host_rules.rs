@@ -25,7 +25,6 @@ use crate::vip::DesiredVips;
 use crate::vxlan::filter::Filter;
 
 mod anti_spoofing;
-mod arp;
 mod delivery;
 mod dns;
 mod flood;
@@ -34,6 +33,7 @@ pub(super) mod gateway;
 mod link_local;
 mod masquerade;
 mod ports;
+mod uplinks;
 
 pub use anti_spoofing::SpoofCheck;
 pub(crate) use forward::plan_forward;

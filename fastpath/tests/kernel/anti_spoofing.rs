@@ -276,11 +276,11 @@ fn another_port_adds_only_elements_and_unchecked_ports_are_free() {
     let rules = || world.host.run(|| run("nft", "-a -s list chain bridge weft-weft verify_ip"));
     let before = rules();
     let changes = converge(&world.host, &policy());
-    assert_eq!(changes.len(), 6, "{changes:?}");
+    assert_eq!(changes.len(), 7, "{changes:?}");
     assert_eq!(rules(), before);
     assert!(!world.passes(&forged, NEVER));
     assert_eq!(converge(&world.host, &policy()), Vec::<String>::new());
-    assert_eq!(converge(&world.host, &one).len(), 6);
+    assert_eq!(converge(&world.host, &one).len(), 7);
     assert!(world.passes(&forged, SOON));
 }
 

@@ -49,6 +49,7 @@ mod native;
 mod network_managers;
 mod offloads;
 mod other_interfaces;
+mod overhead;
 mod policy;
 mod policy_changes;
 mod policy_cluster;

@@ -92,7 +92,7 @@ use crate::multicast::{IGMP_QUERY, MLD_QUERY};
 
 /// The ICMPv6 types of neighbour solicitations and advertisements, followed by the two valid message lengths in bytes:
 /// without options, and with a link-layer address option.
-const SOLICITATION: u8 = 135;
+pub(super) const SOLICITATION: u8 = 135;
 pub(super) const ADVERTISEMENT: u8 = 136;
 const WITHOUT_OPTION: u16 = 24;
 const WITH_MAC: u16 = 32;
@@ -104,12 +104,13 @@ const DHCP: [u16; 2] = [67, 68];
 const DHCPV6: [u16; 2] = [547, 546];
 /// The ICMPv6 types of MLD reports, in version 1 (RFC 2710) and version 2 (RFC 3810).
 pub(super) const REPORT_V1: u8 = 131;
-const REPORT_V2: u8 = 143;
+pub(super) const REPORT_V2: u8 = 143;
 /// The start of an ARP header for Ethernet and IPv4: hardware and protocol types and lengths (RFC 826).
-pub(super) const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const ARP_FORM: [u8; 6] = [0, 1, 8, 0, 6, 4];
 
 pub(super) const PORTS: &str = "ports";
 pub(super) const MACS: &str = "macs";
+pub(super) const PINNED: &str = "pinned";
 const ADDRESSES4: &str = "addresses4";
 const ADDRESSES6: &str = "addresses6";
 const NDP_MACS: &str = "ndp_macs";
@@ -197,6 +198,7 @@ pub(super) fn sets(spoof_checks: &BTreeMap<String, SpoofCheck>) -> BTreeMap<Stri
     let sets = [
         (PORTS, Key::Interface, spoof_checks().map(|(name, _)| Element::Interface(name.clone())).collect()),
         (MACS, Key::InterfaceMac, macs.clone().collect()),
+        (PINNED, Key::Mac, spoof_checks().map(|(_, check)| Element::Mac(check.mac.octets())).collect()),
         (NDP_MACS, Key::InterfaceNdpMac, macs.collect()),
         (ADDRESSES4, Key::InterfaceMacIpv4, addresses(true)),
         (ADDRESSES6, Key::InterfaceIpv6, addresses(false)),

@@ -4,7 +4,7 @@
 //! table bridge weft-<bridge> {
 //!   set newcomers  { type ifname; flags dynamic,timeout }                 ports that send from new MAC addresses
 //!   set senders    { type ifname . ether_addr; flags dynamic,timeout }    source MAC addresses seen on each port
-//!   (and the sets of `anti_spoofing`, `arp`, `delivery`, `dns` and `flood`)
+//!   (and the sets of `anti_spoofing`, `uplinks`, `delivery`, `dns` and `flood`)
 //!
 //!   chain prerouting {
 //!     type filter hook prerouting priority -300; policy accept;
@@ -23,7 +23,7 @@
 //!     update @senders { iifname . ether saddr }
 //!     (one rule of `delivery`)
 //!   }
-//!   (and the anti-spoofing chains, and the chain `postrouting`, see `delivery` and `arp`)
+//!   (and the anti-spoofing chains, and the chain `postrouting`, see `delivery` and `uplinks`)
 //! }
 //! ```
 //!
@@ -40,7 +40,7 @@ use weft_nftables::field::{ETHER_DADDR, ETHER_SADDR, Field, IIFNAME, concat};
 use weft_nftables::{Expression, Key, Limit, Meta, Rule, Set, Table};
 use weft_problem::DropReason;
 
-use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, arp, delivery, dns, flood, link_local};
+use super::{HostRules, LocalPorts, PortLimits, anti_spoofing, delivery, dns, flood, link_local, uplinks};
 use crate::MacAddr;
 use crate::drops::{Blame, with_counters};
 use crate::names::{BridgeName, GROUP, HOST_VETH_PREFIX};
@@ -58,7 +58,7 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     let mut rules = wanted.local_ports.map(|_| every_port(bridge)).unwrap_or_default();
     rules.extend(anti_spoofing::ingress_rules());
     let mut sets = anti_spoofing::sets(&wanted.spoof_checks);
-    sets.insert(arp::LOCAL.to_owned(), arp::set(&wanted.local_addresses));
+    sets.extend([uplinks::set(&wanted.local_addresses)]);
     let mut input = Vec::new();
     sets.extend(delivery::sets(&wanted.unchecked));
     let mut chains = anti_spoofing::chains();
@@ -77,7 +77,8 @@ pub(super) fn table(bridge: &BridgeName, wanted: &HostRules) -> Table {
     input.push(link_local::input_rule());
     rules.push(delivery::remember_sender());
     chains.extend([delivery::chain()]);
-    let leaving = [vec![delivery::dispatch()], arp::rules(bridge)].concat();
+    chains.extend(uplinks::chains());
+    let leaving = [vec![delivery::dispatch()], uplinks::dispatch(bridge)].concat();
     chains.insert("prerouting".to_owned(), pipeline::PORTS_IN.with(rules));
     chains.insert("input".to_owned(), pipeline::PORTS_TO_HOST.with(input));
     chains.insert("postrouting".to_owned(), pipeline::PORTS_OUT.with(leaving));

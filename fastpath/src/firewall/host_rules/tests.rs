@@ -143,6 +143,7 @@ fn another_port_adds_set_elements_and_no_rule() {
             "port rules: add to macs: wv02 with 0a:58:0a:20:00:02",
             "port rules: add to ndp_macs: wv02 with 0a:58:0a:20:00:02",
             "port rules: add to ndp_targets: wv02 with fe80::858:aff:fe20:2",
+            "port rules: add to pinned: 0a:58:0a:20:00:02",
             "port rules: add to ports: wv02",
         ]
     );
@@ -162,6 +163,7 @@ fn anti_spoofing_rules_need_a_port_but_then_stay_until_nothing_is_wanted() {
             "port rules: remove from macs: wv01 with 0a:58:0a:20:00:01",
             "port rules: remove from ndp_macs: wv01 with 0a:58:0a:20:00:01",
             "port rules: remove from ndp_targets: wv01 with fe80::858:aff:fe20:1",
+            "port rules: remove from pinned: 0a:58:0a:20:00:01",
             "port rules: remove from ports: wv01",
         ]
     );

@@ -1,0 +1,129 @@
+//! Keeps broadcasts and multicasts that no other host needs off the uplinks.
+//!
+//! A flooded frame reaches every container of the cluster. Two kinds stay on this host: ARP
+//! requests for a local address, and what a container with a spoof check announces when its link
+//! comes up. Its router's record says the same.
+//!
+//! ```text
+//!   set local  { type ipv4_addr . ipv4_addr }   the addresses on this host, each paired with itself
+//!   set pinned { type ether_addr }              the containers with a spoof check
+//!
+//!   chain postrouting {
+//!     ether daddr & 01:00:00:00:00:00 == 0 accept
+//!     oifname "weft-vx" goto to_uplink                   (and the same for the other uplinks)
+//!   }
+//!   chain to_uplink {
+//!     ether saddr @pinned jump announcements
+//!     ether type != arp accept
+//!     arp operation != request accept
+//!     arp saddr ip 0.0.0.0 accept                        ARP probe (RFC 5227)
+//!     arp saddr ip . arp daddr ip @local accept          gratuitous ARP of the host
+//!     arp daddr ip . arp daddr ip @local drop
+//!   }
+//!   chain announcements {
+//!     arp saddr ip . arp daddr ip @local drop            gratuitous ARP
+//!     icmpv6 type 135 ip6 saddr :: drop                  duplicate address detection
+//!     icmpv6 type 133 drop                               router solicitation
+//!     icmpv6 type 143 <joins a solicited-node group> drop
+//!   }
+//! ```
+//!
+//! Gratuitous ARP asks for the sender's own address. nftables cannot compare two packet fields, but
+//! it can look up their concatenation. The set `local` therefore pairs each address with itself.
+//!
+//! **Why `postrouting`?** It sees every frame that leaves by a port, from containers and from the
+//! host itself. It does not know the input port, so senders are matched by their MAC addresses.
+//!
+//! **Why no unicast?** A container refreshes an existing ARP entry with unicast requests. If the
+//! neighbour moved to another host while our router was down, the set `local` still lists its
+//! address. The requests must then reach the other host, or the container would discard the entry.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use weft_nftables::builder::{accept, goto, is_message, rule, suppress, within};
+use weft_nftables::ether_type::{ARP, IPV6};
+use weft_nftables::field::{
+    ARP_DADDR_IP, ARP_OPERATION, ARP_SADDR_IP, ETHER_DADDR, ETHER_SADDR, ETHER_TYPE, IP6_SADDR,
+    META_PROTOCOL, MLD_RECORD_GROUP, MLD_RECORD_TYPE, OIFNAME, concat,
+};
+use weft_nftables::protocol::ICMPV6;
+use weft_nftables::{Chain, Element, Expression, Key, Rule, Set};
+
+use super::anti_spoofing::{PINNED, REPORT_V2, SOLICITATION};
+use crate::names::BridgeName;
+use crate::uplink::UplinkPort;
+
+const LOCAL: &str = "local";
+const TO_UPLINK: &str = "to_uplink";
+const ANNOUNCEMENTS: &str = "announcements";
+
+/// The ARP opcode of a request.
+const REQUEST: u16 = 1;
+/// The ICMPv6 type of a router solicitation (RFC 4861).
+const ROUTER_SOLICITATION: u8 = 133;
+/// The type of the MLD record that joins a group (RFC 3810). The answers to a querier have another
+/// type, so a snooping switch behind another host still gets those.
+const CHANGE_TO_EXCLUDE: u8 = 4;
+/// `ff02::1:ff00:0/104`, in which an interface joins a group for each of its addresses (RFC 4291).
+const SOLICITED_NODE: [u8; 13] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff];
+
+/// Returns the set of local addresses, with its name.
+pub(super) fn set(addresses: &BTreeSet<Ipv4Addr>) -> (String, Set) {
+    let pairs = addresses.iter().map(|address| Element::Ipv4Pair(*address, *address));
+    (LOCAL.to_owned(), Set::new(Key::Ipv4Pair, pairs.collect()))
+}
+
+/// Returns the rules for the `postrouting` chain.
+pub(super) fn dispatch(bridge: &BridgeName) -> Vec<Rule> {
+    let mut rules = vec![accept("unicast", ETHER_DADDR.has_bits([1, 0, 0, 0, 0, 0], [0; 6]))];
+    // Match whole interface names. The prefix `weft-` would also match the uplinks of a bridge
+    // `weft-2`, which may belong to another cluster with the same addresses.
+    for uplink in UplinkPort::ALL {
+        let leaves = OIFNAME.is(bridge.uplink(uplink).as_str());
+        rules.push(rule("to other hosts", [leaves, vec![goto(TO_UPLINK)]].concat()));
+    }
+    rules
+}
+
+pub(super) fn chains() -> [(String, Chain); 2] {
+    [(TO_UPLINK, to_uplink()), (ANNOUNCEMENTS, announcements())]
+        .map(|(name, rules)| (name.to_owned(), Chain { base: None, rules }))
+}
+
+fn to_uplink() -> Vec<Rule> {
+    let arp = |conditions| [ETHER_TYPE.is(ARP), conditions].concat();
+    let jump = vec![Expression::Jump(ANNOUNCEMENTS.to_owned())];
+    vec![
+        rule("container with a spoof check", [ETHER_SADDR.within(PINNED), jump].concat()),
+        accept("not ARP", ETHER_TYPE.is_not(ARP)),
+        accept("not an ARP request", arp(ARP_OPERATION.is_not(REQUEST))),
+        accept("address probe", arp(ARP_SADDR_IP.is(Ipv4Addr::UNSPECIFIED))),
+        accept("gratuitous ARP", is_gratuitous()),
+        suppress(
+            "ARP request for a local container",
+            arp(concat([ARP_DADDR_IP, ARP_DADDR_IP], within(LOCAL))),
+        ),
+    ]
+}
+
+fn announcements() -> Vec<Rule> {
+    let is_dad =
+        [is_message(ICMPV6, SOLICITATION), META_PROTOCOL.is(IPV6), IP6_SADDR.is(Ipv6Addr::UNSPECIFIED)];
+    // Linux lists the newest group first, so a report with an application's group does not match.
+    let joins = [
+        is_message(ICMPV6, REPORT_V2),
+        MLD_RECORD_TYPE.is(CHANGE_TO_EXCLUDE),
+        MLD_RECORD_GROUP.starts_with(&SOLICITED_NODE),
+    ];
+    vec![
+        suppress("gratuitous ARP", is_gratuitous()),
+        suppress("duplicate address detection", is_dad.concat()),
+        suppress("router solicitation", is_message(ICMPV6, ROUTER_SOLICITATION)),
+        suppress("joins a solicited-node group", joins.concat()),
+    ]
+}
+
+fn is_gratuitous() -> Vec<Expression> {
+    [ETHER_TYPE.is(ARP), concat([ARP_SADDR_IP, ARP_DADDR_IP], within(LOCAL))].concat()
+}
