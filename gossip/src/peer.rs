@@ -10,7 +10,7 @@ use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The name of a router: the first 8 bytes of BLAKE2s-256 of its signing key, written as 16 hex digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName(u64);
 
 impl PeerName {

@@ -375,6 +375,9 @@ impl Daemon {
                 Output::Data(command) => self.send_command(command),
                 Output::DnsClients(clients) => self.with_name_server(|server| server.set_clients(clients)),
                 Output::Names(peer, named) => self.with_name_server(|server| server.update(peer, named)),
+                Output::Reachable(peer, is_reachable) => {
+                    self.with_name_server(|server| server.set_reachable(peer, is_reachable))
+                }
                 Output::Sites(sites) => self.with_name_server(|server| server.set_sites(sites)),
                 Output::Detached { attachment, was_last } => self.detached.add(*attachment, was_last),
                 Output::Listen(listeners) => self.lan.listen(listeners),

@@ -107,6 +107,11 @@ impl NameServer {
         self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).replace(peer, containers);
     }
 
+    /// Sets whether frames reach the containers of a peer.
+    pub fn set_reachable(&self, peer: PeerName, is_reachable: bool) {
+        self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).set_reachable(peer, is_reachable);
+    }
+
     /// Sets the order of the sites, nearest first.
     pub fn set_sites(&self, sites: Vec<SiteId>) {
         self.shared.zone.write().unwrap_or_else(PoisonError::into_inner).set_sites(sites);

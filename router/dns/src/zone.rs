@@ -21,8 +21,8 @@ pub struct Named {
     pub registration: Registration,
     /// The container's IP addresses, sorted.
     pub addresses: Box<[IpAddr]>,
-    /// Whether the data plane currently cannot reach the container's host.
-    pub unreachable: bool,
+    /// The container's host.
+    pub peer: PeerName,
     /// The site of the container's host.
     pub site: nearest::SiteId,
     /// Whether this is an exposed host. A container with the same name hides it.
@@ -79,6 +79,8 @@ pub struct Zone {
     /// The sites, nearest first.
     sites: Vec<nearest::SiteId>,
     of_peer: BTreeMap<PeerName, Vec<Arc<Named>>>,
+    /// The hosts that no datapath reaches.
+    unreachable: BTreeSet<PeerName>,
     /// By name or alias, without the namespace.
     by_name: BTreeMap<Box<str>, Holders>,
     by_namespace: BTreeMap<Box<str>, Holders>,
@@ -128,6 +130,15 @@ impl Zone {
         }
     }
 
+    /// Sets whether frames reach the containers of a peer. By default they do.
+    pub fn set_reachable(&mut self, peer: PeerName, is_reachable: bool) {
+        if is_reachable {
+            self.unreachable.remove(&peer);
+        } else {
+            self.unreachable.insert(peer);
+        }
+    }
+
     fn at(&self, address: IpAddr) -> impl Iterator<Item = &Named> {
         self.by_address.get(&address).into_iter().flatten().map(Arc::as_ref)
     }
@@ -173,11 +184,12 @@ impl Zone {
             return Some(Found { zone: DNS_DOMAIN, exists: true, addresses: BTreeSet::new(), name: None });
         }
         if let Some(name) = name.strip_suffix(DNS_DOMAIN).and_then(|name| name.strip_suffix('.')) {
-            let addresses = best_addresses(&self.in_domain(name, scope).unwrap_or_default());
+            let addresses =
+                best_addresses(&self.in_domain(name, scope).unwrap_or_default(), &self.unreachable);
             return Some(Found { zone: DNS_DOMAIN, exists: !addresses.is_empty(), addresses, name: None });
         }
         let Some(network) = reverse::network(name) else {
-            let addresses = best_addresses(&self.without_domain(name, scope)?);
+            let addresses = best_addresses(&self.without_domain(name, scope)?, &self.unreachable);
             return Some(Found { zone: name, exists: !addresses.is_empty(), addresses, name: None });
         };
         let whole = network.prefix_len() == network.max_prefix_len();
@@ -205,8 +217,8 @@ impl Directory for Zone {
 /// Returns the addresses of containers that share a name. Those on unreachable hosts, and then those that are not ready,
 /// are omitted unless no others exist: clients cope better with a timeout than with NXDOMAIN, and the members of a
 /// cluster must find each other before they become healthy.
-fn best_addresses(containers: &[&Named]) -> BTreeSet<IpAddr> {
-    let rank = |one: &Named| (!one.unreachable, one.registration.health.is_ready());
+fn best_addresses(containers: &[&Named], unreachable: &BTreeSet<PeerName>) -> BTreeSet<IpAddr> {
+    let rank = |one: &Named| (!unreachable.contains(&one.peer), one.registration.health.is_ready());
     let best = containers.iter().map(|one| rank(one)).max();
     let chosen = containers.iter().filter(|one| Some(rank(one)) == best);
     chosen.flat_map(|one| &one.addresses).copied().collect()

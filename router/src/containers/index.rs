@@ -49,7 +49,7 @@ impl Listed {
                 names: names.into_iter().collect(),
                 registration,
                 addresses: network.endpoint(peer, mac)?.addresses.into_iter().collect(),
-                unreachable: is_unreachable(peer, network),
+                peer,
                 site: site(peer, network),
                 is_host: false,
             }),
@@ -64,7 +64,7 @@ impl Listed {
 
     /// Says why this container on the host of `peer` gets no new clients; `None` if it does.
     pub(crate) fn out_of_rotation(&self, peer: PeerName, network: &Network) -> Option<OutOfRotation> {
-        if self.named.unreachable && !network.mesh.reaches(peer) {
+        if network.is_lost(peer) {
             return Some(OutOfRotation::Unreachable);
         }
         (!self.is_backend()).then_some(match self.named.registration.health {
@@ -225,7 +225,7 @@ fn exposed_host(peer: PeerName, network: &Network) -> Option<Named> {
     Some(Named {
         names: [parse_full_name(record.nickname.split('.').next()?)?].into(),
         addresses: bridge.addresses.into_iter().collect(),
-        unreachable: is_unreachable(peer, network),
+        peer,
         site: site(peer, network),
         is_host: true,
         ..Named::default()
@@ -238,12 +238,6 @@ fn namespace_key(namespace: &str) -> u64 {
 
 fn key(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
-}
-
-/// Whether no datapath reaches a peer. The gossip session does not count, because a host's kernel keeps forwarding while
-/// its router is stopped.
-fn is_unreachable(peer: PeerName, network: &Network) -> bool {
-    network.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none())
 }
 
 /// Returns the site of a router, which may be this one.
@@ -261,7 +255,7 @@ fn hashes(peer: PeerName, network: &Network) -> BTreeMap<MacAddr, u64> {
     let Some(entries) = network.mesh.record_entries(peer).filter(|_| !network.is_other_cluster(peer)) else {
         return BTreeMap::new();
     };
-    let seed = key((is_unreachable(peer, network), site(peer, network)));
+    let seed = key(site(peer, network));
     let mut hashes = network.macs(peer).map(|mac| (mac, seed)).collect();
     include::<Endpoint>(entries, &mut hashes);
     include::<Container>(entries, &mut hashes);

@@ -299,6 +299,7 @@ impl LocalHost {
         self.update_receivers(&changed, network, outputs);
         self.policies.peers_changed(&changed);
         for peer in changed {
+            outputs.push_back(Output::Reachable(peer, !network.lacks_datapath(peer)));
             self.neighbours.follow_unnamed(peer, network);
             let Some(difference) = self.names.update(peer, network) else { continue };
             self.neighbours.handle_difference(&difference);

@@ -67,6 +67,8 @@ pub enum Output {
     AttachAgain(Box<weft_api::Attachment>),
     /// Give the DNS server all named containers of one router, which may be this one.
     Names(PeerName, Vec<Arc<Named>>),
+    /// Tell the DNS server whether frames reach the containers of a peer.
+    Reachable(PeerName, bool),
     /// Give the DNS server the sites, nearest first.
     Sites(Vec<weft_dns::SiteId>),
     /// Give the DNS server the local containers and their policies.

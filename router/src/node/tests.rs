@@ -42,6 +42,7 @@ fn words(outputs: &[Output]) -> Vec<&'static str> {
         | Output::Transport(_)
         | Output::Data(_)
         | Output::Names(..)
+        | Output::Reachable(..)
         | Output::Sites(_)
         | Output::Detached { .. }
         | Output::DnsClients(_)

@@ -400,6 +400,17 @@ impl Network {
         self.mesh.startup().catch_up.is_waiting()
     }
 
+    /// Whether no datapath reaches a peer. The gossip session does not count, because a host's
+    /// kernel keeps forwarding while its router is stopped.
+    pub(crate) fn lacks_datapath(&self, peer: PeerName) -> bool {
+        self.forwarding.datapaths.peer(peer).is_some_and(|peer| peer.choice().datapath.is_none())
+    }
+
+    /// Whether neither frames nor gossip reach a peer.
+    pub(crate) fn is_lost(&self, peer: PeerName) -> bool {
+        self.lacks_datapath(peer) && !self.mesh.reaches(peer)
+    }
+
     /// Whether the peer is reached over a kernel datapath, which works without a running router.
     pub(crate) fn is_reached_by_kernel(&self, peer: PeerName) -> bool {
         let datapath = self.forwarding.datapaths.peer(peer).and_then(|peer| peer.choice().datapath.as_ref());

@@ -96,7 +96,8 @@ impl VipController {
         let reaches_backend = |to: &Published| {
             let mut elsewhere = context.names.called_elsewhere(&to.name);
             context.containers.serving(&to.name).next().is_some()
-                || !to.is_local && elsewhere.any(|(_, one)| one.is_backend() && !one.named.unreachable)
+                || !to.is_local
+                    && elsewhere.any(|(peer, one)| one.is_backend() && !context.network.lacks_datapath(peer))
         };
         let reaches = |peer| context.network.mesh.reaches(peer) || context.network.is_reached_by_kernel(peer);
         // Only kube-proxy knows the pods of a service.
@@ -217,8 +218,8 @@ impl VipController {
         let elsewhere = context.names.called_elsewhere(&to.name).filter(|(_, one)| one.is_backend());
         let elsewhere =
             elsewhere.filter(|(_, one)| at(one.named.addresses.iter().copied().collect()).is_some());
-        let rank = |(peer, listed): &(PeerName, &Listed)| {
-            (listed.named.unreachable, context.network.is_in_other_site(*peer))
+        let rank = |(peer, _): &(PeerName, &Listed)| {
+            (context.network.lacks_datapath(*peer), context.network.is_in_other_site(*peer))
         };
         let here = (!backends.is_empty()).then_some((false, false));
         let best = here.or_else(|| elsewhere.clone().map(|backend| rank(&backend)).min());

@@ -12,6 +12,7 @@ use crate::peers::network::Network;
 struct Host {
     bridge: BTreeSet<IpAddr>,
     is_reachable: bool,
+    lacks_datapath: bool,
     is_reached_by_kernel: bool,
 }
 
@@ -36,6 +37,7 @@ impl RemoteHosts {
             let host = network.mesh.record(peer).map(|_| Host {
                 bridge: bridge.map(|bridge| bridge.addresses).unwrap_or_default(),
                 is_reachable: network.mesh.reaches(peer),
+                lacks_datapath: network.lacks_datapath(peer),
                 is_reached_by_kernel: network.is_reached_by_kernel(peer),
             });
             has_changed |= replace_entry(&mut self.hosts, peer, host);

@@ -46,7 +46,7 @@ impl VipController {
             let is_eligible = container.is_backend() && (!to.is_local || peer == host);
             let address = container.named.addresses.iter().find(|own| own.is_ipv4() == vip.is_ipv4());
             let Some(address) = address.filter(|_| is_eligible) else { continue };
-            let rank = (container.named.unreachable, site(peer) != site(host));
+            let rank = (network.lacks_datapath(peer), site(peer) != site(host));
             by_rank.entry(rank).or_default().push((peer, SocketAddr::new(*address, to.port)));
         }
         Some(by_rank.into_values().next().unwrap_or_default())

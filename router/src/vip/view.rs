@@ -5,13 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weft_api::{ApiError, Code, Egress, Finding, IdleBackend, Problem, Published, Remedy};
-use weft_gossip::PeerName;
 
 use super::election::CandidateState;
 use super::entries;
 use super::{PlanContext, VipController};
 use crate::api::Failure;
-use crate::containers::index::Listed;
 use crate::peers::network::Network;
 
 /// The maximum number of VIPs. Each causes about a dozen small frames a second on the LAN.
@@ -289,7 +287,7 @@ impl PlanContext<'_> {
         let here =
             self.containers.serving(name).filter(|one| self.containers.all_addresses(one).iter().any(fits));
         let elsewhere = self.names.called_elsewhere(name).filter(|(peer, one)| {
-            one.is_backend() && one.named.addresses.iter().any(fits) && !self.is_lost(*peer, one)
+            one.is_backend() && one.named.addresses.iter().any(fits) && !self.network.is_lost(*peer)
         });
         here.count() + elsewhere.count()
     }
@@ -305,17 +303,12 @@ impl PlanContext<'_> {
         idle.collect()
     }
 
-    /// Whether neither frames nor gossip reach the host of a container.
-    fn is_lost(&self, peer: PeerName, container: &Listed) -> bool {
-        container.named.unreachable && !self.network.mesh.reaches(peer)
-    }
-
     /// Reports that no container of this name can serve `vip`.
     fn without_backend(&self, vip: IpAddr, name: &str) -> Option<Problem> {
         if self.count_backends(vip, name) > 0 {
             return None;
         }
-        let lost = self.names.called_elsewhere(name).filter(|(peer, one)| self.is_lost(*peer, one));
+        let lost = self.names.called_elsewhere(name).filter(|(peer, _)| self.network.is_lost(*peer));
         let lost = Vec::from_iter(lost.map(|(peer, _)| self.network.nickname(peer)).collect::<BTreeSet<_>>());
         let (reason, remedy) = if !lost.is_empty() {
             (

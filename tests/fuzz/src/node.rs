@@ -193,6 +193,7 @@ impl World {
             Output::Transport(_)
             | Output::Data(_)
             | Output::Names(..)
+            | Output::Reachable(..)
             | Output::Sites(_)
             | Output::Detached { .. }
             | Output::DnsClients(_)

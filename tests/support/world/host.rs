@@ -294,7 +294,11 @@ impl Host {
                 self.trace(&command);
                 self.later(QUEUE, |host| host.data(|data, time| data.handle_command(command, time)));
             }
-            Output::Names(..) | Output::Sites(_) | Output::Detached { .. } | Output::DnsClients(_) => {} // DNS and events are not simulated
+            Output::Names(..)
+            | Output::Reachable(..)
+            | Output::Sites(_)
+            | Output::Detached { .. }
+            | Output::DnsClients(_) => {} // DNS and events are not simulated
             Output::FindRoute { .. } => {} // a simulated host has one address
             Output::Persist => self.write(),
             Output::KernelUpdate(update) => self.enqueue(Job::Update(update)),

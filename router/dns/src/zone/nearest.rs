@@ -54,6 +54,8 @@ mod tests {
     use super::*;
     use crate::Named;
 
+    const UNREACHABLE: PeerName = PeerName::from_u64(2);
+
     fn container(name: &str, site: &str, number: u8) -> Named {
         let addresses = [IpAddr::from([10, 32, 0, number])].into();
         Named { names: [name.to_owned()].into(), addresses, site: SiteId::of(site), ..Named::default() }
@@ -61,6 +63,7 @@ mod tests {
 
     fn answer(containers: &[Named], name: &str) -> Option<String> {
         let mut zone = Zone::default();
+        zone.set_reachable(UNREACHABLE, false);
         zone.set_sites(["paris", "lyon"].map(SiteId::of).into());
         zone.replace(PeerName::from_u64(1), containers.to_vec());
         let scope = Scope { namespace: Some("shop"), network: None };
@@ -75,7 +78,7 @@ mod tests {
         for name in ["nearest.web", "nearest.web.shop", "nearest.web.shop.weft.internal"] {
             assert_eq!(answer(&all, name).unwrap(), "{3, 4}", "{name}");
         }
-        all[2].unreachable = true;
+        all[2].peer = UNREACHABLE;
         all[3].registration.health = Health::Unhealthy;
         assert_eq!(answer(&all, "nearest.web").unwrap(), "{2}");
         assert_eq!(answer(&all[..1], "nearest.web").unwrap(), "{1}");
