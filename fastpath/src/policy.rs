@@ -75,6 +75,7 @@ pub use permits::{Grant, Permits};
 use secondary::BridgePort;
 
 mod aliases;
+mod backends;
 mod chains;
 mod conditions;
 pub(crate) mod denied;

@@ -137,6 +137,29 @@ impl DesiredVips {
         !self.ingress.is_empty() || !self.egress.is_empty()
     }
 
+    /// Whether `other` differs at most in its backends and egress clients. Only the VIP tables
+    /// depend on those.
+    pub fn has_same_vips(&self, other: &Self) -> bool {
+        self.without_containers() == other.without_containers()
+    }
+
+    fn without_containers(&self) -> Self {
+        let mut rest = self.clone();
+        rest.ingress.values_mut().for_each(Vec::clear);
+        for egress in rest.egress.values_mut() {
+            egress.clients.clear();
+        }
+        rest
+    }
+
+    /// Whether the change from `before` can [invalidate](Self::invalidates) any conntrack entry.
+    pub(crate) fn may_invalidate(&self, before: &Self) -> bool {
+        let mut not_tcp = self.ingress.iter().filter(|((_, protocol), _)| *protocol != Protocol::Tcp);
+        self.egress != before.egress
+            || self.ingress.keys().ne(before.ingress.keys())
+            || not_tcp.any(|(port, backends)| before.ingress.get(port) != Some(backends))
+    }
+
     /// Whether the conntrack entry `flow` must be deleted because the desired state changed from `before` to `self`.
     pub(crate) fn invalidates(&self, before: &Self, flow: &Flow) -> bool {
         let client = flow.client.ip();

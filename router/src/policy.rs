@@ -79,6 +79,8 @@ pub(crate) struct PolicyEngine {
     /// Whether the cluster has ever had a policy. From then on, every container needs a permit.
     had_policy: bool,
     exemptions: Exemptions,
+    /// The addresses that have become or ceased to be backends, until the rules follow.
+    changed_backends: BTreeSet<IpAddr>,
     /// The containers' non-Weft interfaces.
     others: SecondaryInterfaces,
     /// The ids of the containers whose DNS queries Docker forwards from the host.
@@ -456,9 +458,11 @@ impl PolicyEngine {
 
     /// Sets the exemptions for traffic that arrives through VIPs.
     pub(crate) fn set_exemptions(&mut self, exemptions: &Exemptions) {
-        if self.exemptions != *exemptions {
-            self.exemptions = exemptions.clone();
+        let before = std::mem::replace(&mut self.exemptions, exemptions.clone());
+        if before.is_published != exemptions.is_published || before.trusted != exemptions.trusted {
             self.containers_changed();
+        } else if self.had_policy {
+            self.changed_backends.extend(before.backends.symmetric_difference(&exemptions.backends));
         }
     }
 
@@ -494,8 +498,8 @@ impl PolicyEngine {
     pub(crate) fn move_addresses(&mut self, network: &Network, settings: &Settings) -> bool {
         self.changed |= self.kubernetes.follow_leases(network, settings);
         let sources = [&mut self.kubernetes.pods.addresses, &mut self.applied.remote.addresses];
-        let moved: Vec<IpAddr> =
-            sources.iter().flat_map(|source| source.changes()).take(MOVE_LIMIT).collect();
+        let mut moved = std::mem::take(&mut self.changed_backends);
+        moved.extend(sources.iter().flat_map(|source| source.changes()).take(MOVE_LIMIT));
         if moved.is_empty() {
             return false;
         }
@@ -509,7 +513,13 @@ impl PolicyEngine {
         sources.into_iter().for_each(|source| source.apply_changes(policies));
         let mut elements = 0;
         for address in moved {
-            elements += self.enforcement.move_address(address, &policies.at(address));
+            let endpoints = self.resolved.policies.at(address);
+            elements += self.enforcement.move_address(address, &endpoints);
+            let Some(more) = self.move_backend(address, endpoints) else {
+                self.changed = true;
+                return false;
+            };
+            elements += more;
         }
         self.moves += elements;
         self.changed = self.moves >= MOVE_LIMIT;
@@ -517,6 +527,22 @@ impl PolicyEngine {
             self.egress_version += 1;
         }
         elements > 0
+    }
+
+    /// Follows an address that is or was a backend, and returns how many sets have changed. Returns
+    /// `None` for the first or last replica of its kind, whose chains must come or go.
+    fn move_backend(&mut self, address: IpAddr, endpoints: Vec<u32>) -> Option<usize> {
+        let mut changed = 0;
+        if let Some(before) = self.resolved.backends.remove(&address) {
+            self.resolved.replica(address, &before)?;
+            changed += self.enforcement.remove_backend(address);
+        }
+        if self.exemptions.backends.contains(&address) {
+            let replica = self.resolved.replica(address, &endpoints)?;
+            changed += self.enforcement.add_backend(address, replica);
+            self.resolved.backends.insert(address, endpoints);
+        }
+        Some(changed)
     }
 
     /// Recomputes the rules for these containers.
@@ -575,7 +601,8 @@ impl PolicyEngine {
         let restricts_egress =
             members.values().any(|member| !policies.about(&member.endpoints, Direction::Egress).is_empty());
         let local = workloads.here.iter().flat_map(|container| &container.addresses);
-        let enforced = local.chain(&self.exemptions.backends).copied().collect();
+        let backends =
+            backends.into_iter().filter_map(|backend| Some((*backend.addresses.first()?, backend.endpoints)));
         let permitted = members.keys().cloned().collect();
         let permits = self.had_policy.then(|| self.permits(members, &closed, workloads.has_docker));
         // The policies of other hosts rely on this host's anti-spoofing, even if they isolate no container here.
@@ -583,7 +610,8 @@ impl PolicyEngine {
         let resolved = Resolved {
             policies: Arc::new(policies),
             aliases,
-            enforced,
+            local: local.copied().collect(),
+            backends: backends.collect(),
             restricts_egress,
             gaps,
             permitted,

@@ -20,7 +20,8 @@ use crate::problem::Component;
 use crate::subnets::routing::HostRouting;
 use crate::subnets::rules::SubnetRules;
 use crate::subnets::{self, forwarding};
-use crate::vip::{egress, ingress};
+use crate::vip::ingress::IngressTable;
+use crate::vip::{DesiredVips, egress};
 use crate::vxlan::filter::{self, Filter};
 
 /// A function that takes the table found in the kernel, if any, and returns the changes that produce the desired table.
@@ -79,12 +80,24 @@ pub fn tables<'a>(
 
 /// Whether a table is correct only while the router runs, so that the kernel should delete it when the router exits.
 pub(super) fn ends_with_router(id: &TableId, bridge: &BridgeName) -> bool {
-    [ingress::IngressTable::WithRouter.table_id(bridge), host_rules::gateway::table_id(bridge)].contains(id)
+    [IngressTable::WithRouter.table_id(bridge), host_rules::gateway::table_id(bridge)].contains(id)
 }
 
 /// Returns the table that evaluates packets. No other policy table has the addresses of remote containers.
 pub fn policy_table<'a>(bridge: &BridgeName, enforcement: &'a Enforcement) -> OwnTable<'a> {
     table(Component::Policies, policy::packets_table_id(bridge), |found| enforcement.plan_packets(found))
+}
+
+/// Returns the tables that have the backends and the egress clients of VIPs.
+pub fn vip_tables<'a>(bridge: &'a BridgeName, vips: &'a DesiredVips) -> [OwnTable<'a>; 3] {
+    let ingress = |kind: IngressTable| {
+        table(Component::VipRules, kind.table_id(bridge), move |found| kind.plan(vips, found))
+    };
+    [
+        ingress(IngressTable::Persistent),
+        ingress(IngressTable::WithRouter),
+        table(Component::VipRules, egress::table_id(bridge), |found| egress::plan(vips, bridge, found)),
+    ]
 }
 
 /// Returns the tables of permits, with those that `grant` allows: by address on Docker's gateway bridge, and by port.
@@ -124,7 +137,7 @@ fn tables_of_host_rules<'a>(
         let plan = move |found: Option<&Table>| rules.plan_secondary(family, filter, found);
         table(Component::PortRules, secondary::table_id(family, bridge), plan)
     };
-    let (persistent, with_router) = (ingress::IngressTable::Persistent, ingress::IngressTable::WithRouter);
+    let [persistent, with_router, egress] = vip_tables(bridge, &rules.vips);
     vec![
         table(Component::Translation, host_rules::masquerade_table_id(bridge), |found| {
             rules.plan_masquerade(bridge, found)
@@ -139,15 +152,9 @@ fn tables_of_host_rules<'a>(
             only_beside_nat: rules.masquerade.is_none() && !rules.nat.publishes(),
             ..table(Component::HostPorts, nat::table_id(bridge), |found| rules.nat.plan(found))
         },
-        table(Component::VipRules, persistent.table_id(bridge), move |found| {
-            persistent.plan(&rules.vips, found)
-        }),
-        table(Component::VipRules, with_router.table_id(bridge), move |found| {
-            with_router.plan(&rules.vips, found)
-        }),
-        table(Component::VipRules, egress::table_id(bridge), |found| {
-            egress::plan(&rules.vips, bridge, found)
-        }),
+        persistent,
+        with_router,
+        egress,
         table(Component::PortRules, host_rules::ports_table_id(bridge), |found| {
             rules.plan_ports(bridge, found)
         }),

@@ -213,24 +213,31 @@ impl<'a> Chains<'a> {
                 sharing.entry(network.clone()).or_default().extend(&container.member.addresses);
             }
         }
+        // Local containers and remote backends are assigned separately, and need separate sets.
+        let are_remote = containers.iter().all(|container| container.port.is_none());
         let mut shared = BTreeMap::new();
         for sharing in namespaces.into_values().filter(|sharing| sharing.len() > 1) {
-            let chain =
-                self.add(direction.as_str(), |this, kind| this.shared_rules(&sharing, direction, kind));
+            let chain = self.add(direction.as_str(), |this, kind| {
+                this.shared_rules(&sharing, are_remote, direction, kind)
+            });
             shared.extend(sharing.into_keys().map(|network| (network, chain.clone())));
         }
         shared
     }
 
     /// Returns the rules of a chain that several containers share in the `Network` tier. Each policy is encoded once.
-    fn shared_rules(&mut self, sharing: &Sharing, direction: Direction, kind: PacketKind) -> Vec<Rule> {
-        let only_for = |encoder: &mut Encoder<'_>, addresses: Vec<&IpAddr>, mut rules: Vec<Rule>| {
-            let set = add_addresses(
-                &mut encoder.sets,
-                &format!("selected-{}", hash(&addresses)),
-                kind.ip,
-                addresses,
-            );
+    fn shared_rules(
+        &mut self,
+        sharing: &Sharing,
+        are_remote: bool,
+        direction: Direction,
+        kind: PacketKind,
+    ) -> Vec<Rule> {
+        let only_for = |encoder: &mut Encoder<'_>, selections: Vec<&Selection>, mut rules: Vec<Rule>| {
+            // The name does not depend on the addresses, so a further container changes no rule.
+            let name = format!("selected-{}", hash(&(direction.as_str(), &selections, are_remote)));
+            let addresses = selections.iter().flat_map(|selection| &sharing[*selection]);
+            let set = add_addresses(&mut encoder.sets, &name, kind.ip, addresses);
             let is_selected = [kind.address(End::own(direction)), Expression::In(set)];
             for rule in &mut rules {
                 rule.expressions = [&is_selected, &rule.expressions[..]].concat().into();
@@ -242,14 +249,13 @@ impl<'a> Chains<'a> {
         for at in &all {
             let allowed = self.rules(&self.policies.policies[*at], direction, kind, &Expression::Return);
             if !allowed.is_empty() {
-                let selected = sharing.iter().filter(|(selection, _)| selection.binary_search(at).is_ok());
-                let addresses = selected.flat_map(|(_, addresses)| addresses).collect();
-                rules.extend(only_for(&mut self.conditions, addresses, allowed));
+                let selected = sharing.keys().filter(|selection| selection.binary_search(at).is_ok());
+                rules.extend(only_for(&mut self.conditions, selected.collect(), allowed));
             }
         }
-        for (selection, addresses) in sharing {
+        for selection in sharing.keys() {
             let dropped = vec![self.isolated_by(selection, direction, kind)];
-            rules.extend(only_for(&mut self.conditions, addresses.iter().collect(), dropped));
+            rules.extend(only_for(&mut self.conditions, vec![selection], dropped));
         }
         rules
     }

@@ -327,9 +327,16 @@ impl LocalHost {
         let (containers, names, others) = (&self.containers, &self.names, self.policies.other_interfaces());
         let context = PlanContext { network, containers, names, others };
         let routes_have_changed = self.routes.update_plan(&context);
-        let vips_have_changed = self.vips.update_plan(&context);
-        if vips_have_changed {
-            self.policies.set_exemptions(&self.vips.plan().exemptions);
+        if let Some(previous) = self.vips.update_plan(&context) {
+            let plan = self.vips.plan();
+            self.policies.set_exemptions(&plan.exemptions);
+            if plan.has_egress_users == previous.has_egress_users
+                && plan.kernel.has_same_vips(&previous.kernel)
+            {
+                updates.change_backends(plan.kernel.clone());
+            } else {
+                updates.change_host();
+            }
         }
         if self.policies.move_addresses(network, &self.settings) {
             updates.change_address_sets(self.policies.enforcement());
@@ -340,7 +347,7 @@ impl LocalHost {
                 .update(&self.settings.kernel.bridge, &Workloads::new(containers, names, &self.settings));
             self.containers.set_closed(self.policies.resolved().closed_ports());
         }
-        if routes_have_changed || vips_have_changed || policies_have_changed {
+        if routes_have_changed || policies_have_changed {
             updates.change_host();
         }
     }

@@ -23,8 +23,10 @@ pub(crate) struct Resolved {
     pub(super) policies: Arc<Policies>,
     /// The Weft address for each address that a local container has on another bridge.
     pub(super) aliases: BTreeMap<IpAddr, IpAddr>,
-    /// The addresses whose policies this host enforces: those of its containers, and of the backends of VIPs.
-    pub(super) enforced: BTreeSet<IpAddr>,
+    /// The addresses of this host's containers.
+    pub(super) local: BTreeSet<IpAddr>,
+    /// The remote backends of VIPs, whose policies this host enforces too, with their endpoints.
+    pub(super) backends: BTreeMap<IpAddr, Vec<u32>>,
     /// Whether a container of this host has an egress policy.
     pub(super) restricts_egress: bool,
     /// The interfaces of isolated containers on which policies are not enforced.
@@ -78,7 +80,13 @@ impl Resolved {
     /// Whether the owner of an address decides about rules, and not only about the elements of sets. The rules for IPv6
     /// come with the first such address.
     pub(super) fn has_rules_for(&self, address: IpAddr) -> bool {
-        self.enforced.contains(&address) || address.is_ipv6() && !self.policies.has_ipv6()
+        self.local.contains(&address) || address.is_ipv6() && !self.policies.has_ipv6()
+    }
+
+    /// Returns a backend that needs the same rules as one with this address and these endpoints.
+    pub(super) fn replica(&self, address: IpAddr, endpoints: &[u32]) -> Option<IpAddr> {
+        let mut same_version = self.backends.iter().filter(|(other, _)| other.is_ipv4() == address.is_ipv4());
+        same_version.find(|(_, others)| *others == endpoints).map(|(other, _)| *other)
     }
 
     pub(crate) fn policies(&self) -> &Arc<Policies> {

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | rules or policies of containers | `tables` | [`DesiredKernel::tables`] |
 //! | a remote container that a policy names | `address_sets` | its elements in the policy table |
+//! | a remote backend or egress client of a VIP | `backends` | the same, and the VIP tables |
 //! | a peer's address, or whether it may use fastpath | `tables` | the tables, including [`DesiredKernel::filter`] |
 //! | anything about a peer | `peers` | the FDB entries of this peer |
 //! | the bridge, such as netfilter for the first policy | `links` | the tables, and [`DesiredKernel::interfaces`] |
@@ -122,6 +123,8 @@ pub struct Changed {
     pub tables: bool,
     /// Whether the address sets of the policy table may differ.
     pub address_sets: bool,
+    /// Whether the backends or the egress clients of VIPs may differ.
+    pub backends: bool,
     /// Whether the firewall rules of other software may have changed.
     pub other_firewalls: bool,
     /// Whether all interfaces and addresses must be compared with the kernel.
@@ -174,11 +177,16 @@ impl DesiredKernel {
     pub fn add(&mut self, update: KernelUpdate, changed: &mut Changed) {
         changed.gone.extend(update.gone);
         changed.neighbours.extend(update.neighbours);
-        if let Some(host) = update.host {
-            self.replace_host(*host, changed);
-        } else if let Some(enforcement) = update.enforcement {
+        if let Some(enforcement) = update.enforcement {
             self.local.enforcement = enforcement;
             changed.address_sets = true;
+        }
+        if let Some(vips) = update.vips {
+            self.local.rules.vips = *vips;
+            changed.backends = true;
+        }
+        if let Some(host) = update.host {
+            self.replace_host(*host, changed);
         }
         for (id, (before, after)) in self.remotes.update(update.remotes) {
             self.remote_changed(id, before, after, changed);

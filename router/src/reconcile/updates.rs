@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_api::{ApiError, Finding, Problem, Response};
-use weft_fastpath::vip::Nics;
+use weft_fastpath::vip::{DesiredVips, Nics};
 use weft_fastpath::{
     AttachedLink, Component, Enforcement, MacAddr, Nic, PortId, Problems, Remote, SecondaryInterfaces,
 };
@@ -29,8 +29,10 @@ pub struct KernelUpdate {
     pub generation: u64,
     /// The links and the firewall of this host; `None` if they are unchanged.
     pub host: Option<Box<DesiredHost>>,
-    /// The policy rules, if only the addresses in their sets have changed. `host` takes precedence.
+    /// The policy rules, if only the addresses in their sets have changed.
     pub enforcement: Option<Arc<Enforcement>>,
+    /// The VIPs, if only their backends or egress clients have changed.
+    pub vips: Option<Box<DesiredVips>>,
     /// The peers that have changed; `None` for one that is gone.
     pub remotes: BTreeMap<PeerName, Option<Remote>>,
     /// Container links to remove. Unknown links are never removed implicitly, because the state may have been lost
@@ -147,6 +149,11 @@ impl UpdateTracker {
         self.next.enforcement = Some(enforcement);
     }
 
+    /// Notes that the backends or egress clients of VIPs have changed, and nothing else about them.
+    pub(crate) fn change_backends(&mut self, vips: DesiredVips) {
+        self.next.vips = Some(Box::new(vips));
+    }
+
     /// Notes that a peer has changed or is gone.
     pub(crate) fn change_remote(&mut self, peer: PeerName, remote: Option<Remote>) {
         self.next.remotes.insert(peer, remote);
@@ -192,7 +199,12 @@ impl UpdateTracker {
 
     /// Finishes and returns the next update; `None` if nothing has changed.
     pub(crate) fn finish_next(&mut self, host: Option<DesiredHost>) -> Option<KernelUpdate> {
-        if host.is_none() && self.next.enforcement.is_none() && self.next.remotes.is_empty() {
+        if host.is_some() {
+            // The reconciler must compare the new host with the last one, not with a part of it.
+            self.next.enforcement = None;
+            self.next.vips = None;
+        } else if self.next.enforcement.is_none() && self.next.vips.is_none() && self.next.remotes.is_empty()
+        {
             return None;
         }
         self.sent += 1;

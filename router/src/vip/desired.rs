@@ -66,8 +66,8 @@ impl VipController {
         &self.plan
     }
 
-    /// Recomputes the plan if its inputs have changed. Returns whether the result differs.
-    pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> bool {
+    /// Recomputes the plan if its inputs have changed. Returns the previous one if that differs.
+    pub(crate) fn update_plan(&mut self, context: &PlanContext<'_>) -> Option<Plan> {
         self.outdated.plan |= self.hosts.update(context.network);
         self.outdated.plan |= self.is_catching_up != context.network.is_catching_up();
         self.is_catching_up = context.network.is_catching_up();
@@ -77,18 +77,26 @@ impl VipController {
         }
         self.outdated.plan |= elected.iter().any(|address| self.has_moved(*address, context.network));
         if !std::mem::take(&mut self.outdated.plan) {
-            return false;
+            return None;
         }
         // Until the peers' records have arrived, backends only seem to be missing.
         let judged = self.config.addresses().filter(|_| !self.is_catching_up);
         let unserved: BTreeSet<IpAddr> = judged.filter(|vip| !self.can_serve(*vip, context)).collect();
         self.outdated.elections.extend(unserved.symmetric_difference(&self.unserved));
         self.unserved = unserved;
-        let kernel = if self.is_watched() { self.kernel(context) } else { DesiredVips::default() };
-        log_moves(&self.plan.kernel, &kernel);
-        let has_egress_users = !self.config.egress_users(context.containers).is_empty();
-        let plan = Plan { exemptions: self.exemptions(context), has_egress_users, kernel };
-        std::mem::replace(&mut self.plan, plan) != self.plan
+        let plan = self.compute_plan(context);
+        log_moves(&self.plan.kernel, &plan.kernel);
+        let previous = std::mem::replace(&mut self.plan, plan);
+        (previous != self.plan).then_some(previous)
+    }
+
+    /// Computes the plan from the elections and the containers of all hosts.
+    pub(crate) fn compute_plan(&self, context: &PlanContext<'_>) -> Plan {
+        Plan {
+            kernel: if self.is_watched() { self.kernel(context) } else { DesiredVips::default() },
+            has_egress_users: !self.config.egress_users(context.containers).is_empty(),
+            exemptions: self.exemptions(context),
+        }
     }
 
     /// Whether frames from this host reach a backend or an egress user of a VIP.

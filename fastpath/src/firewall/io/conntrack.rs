@@ -87,9 +87,8 @@ impl ConntrackCleaner {
         if self.settled != *nat {
             self.settled = nat.clone();
         }
-        let is_like = |before: &DesiredVips| before.ingress == vips.ingress && before.egress == vips.egress;
         let mut vip_change = None;
-        if !self.settled_vips.as_ref().is_some_and(is_like) {
+        if self.settled_vips.as_ref().is_none_or(|before| vips.may_invalidate(before)) {
             vip_change = self.settled_vips.replace(vips.clone()).map(|before| (before, vips.clone()));
             stale = stale.or(vip_change.as_ref().map(|_| Stale::default()));
         }

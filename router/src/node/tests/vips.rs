@@ -9,6 +9,7 @@ use weft_gossip::schema::{Message as _, Schema as _};
 use weft_gossip::{ClusterEntry, ScriptedHost, ScriptedSession, codec, schema};
 use weft_schema::{Kind, record as wire};
 
+use super::policies::{apply, deny_all};
 use super::serving::{VIP, backends_as_owner, published};
 use super::*;
 use crate::vip::election::{Candidate, CandidateState};
@@ -131,4 +132,40 @@ fn elections_and_plans_follow_every_change_of_the_peers() {
         plans.insert(format!("{:?}", bench.node.local.vips.plan()));
     }
     assert!(plans.len() > 30, "the peers have caused only {} plans", plans.len());
+}
+
+#[test]
+fn a_further_remote_backend_changes_neither_the_policy_chains_nor_the_host() {
+    let mut bench = Bench::with(published());
+    bench.call(apply(&[deny_all()]));
+    backends_as_owner(&mut bench);
+    let mut peers = [Peer::new(2, &bench)];
+    peers[0].connect(&mut bench);
+    exchange(&mut bench, &mut peers);
+    bench.now += Duration::from_secs(1);
+    bench.node.handle_timeout(bench.now);
+    exchange(&mut bench, &mut peers);
+    // The first and the last replica bring and take the chains.
+    for (number, runs, is_small) in [(1, true, false), (2, true, true), (1, false, true), (2, false, false)] {
+        let address = Ipv4Addr::new(10, 32, 2, number);
+        let id = codec::encode(&MacAddr::from_ip(address));
+        let endpoint =
+            wire::Endpoint { addresses: vec![address.to_wire()], attached: true, ..Default::default() };
+        let container = wire::Container { names: vec!["web".into()], ..Default::default() };
+        let Peer { host, session: Some((connection, session)), .. } = &mut peers[0] else { unreachable!() };
+        host.set(Kind::Endpoint as u16, id.clone(), runs.then(|| endpoint.encode_to_vec()));
+        host.set(Kind::Container as u16, id, runs.then(|| container.encode_to_vec()));
+        host.publish();
+        let bytes = session.take_output(host).unwrap();
+        let before = bench.node.desired_host().enforcement;
+        bench.node.handle_transport(Input::Received { connection: *connection, bytes }, bench.now);
+
+        let mut outputs = std::iter::from_fn(|| bench.node.poll_output());
+        let update = outputs
+            .find_map(|output| if let Output::KernelUpdate(update) = output { Some(update) } else { None });
+        assert_eq!(update.unwrap().host.is_none(), is_small, "backend {number}, running: {runs}");
+        let local = &bench.node.local;
+        assert!(!before.has_same_tables(&local.policies.enforcement()));
+        assert!(local.policies.matches_full_computation(&local.settings.kernel.bridge, &local.workloads()));
+    }
 }

@@ -381,14 +381,19 @@ async fn apply(
         writes_tables |= fastpath.firewall.update_saved_ruleset();
     }
     writes_tables |= routing::observe(fastpath, desired, changed, status).await;
-    if changed.address_sets && !writes_tables {
-        // The full write reports the error.
+    // If a partial write fails, the full write reports the error.
+    if changed.backends && !writes_tables {
+        writes_tables = status.problems.of(Component::Policies).is_some()
+            || tables::write_backends(fastpath, desired).is_err();
+    } else if changed.address_sets && !writes_tables {
         writes_tables = tables::write_address_sets(fastpath, desired).is_err();
     }
     if writes_tables {
         tables::write(fastpath, desired, &mut status.problems);
-        delete_stale_flows(fastpath, desired).await;
         is_unguarded = status.has_vxlan && status.problems.of(Component::SourceFilter).is_some();
+    }
+    if writes_tables || changed.backends {
+        delete_stale_flows(fastpath, desired).await;
     }
     let mut lacks_entries = false;
     // Skip the incremental FDB update while the VXLAN device is missing: all FDB entries are written when the device

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_fastpath::{
     Component, Error, Fastpath, Filter, Grant, Problems, Stage, Teardown, check_bridge_netfilter,
-    permits_tables, policy_table,
+    permits_tables, policy_table, vip_tables,
 };
 
 use crate::reconcile::{DesiredKernel, KernelStatus};
@@ -52,6 +52,16 @@ pub(super) fn write(fastpath: &mut Fastpath, desired: &DesiredKernel, problems: 
 pub(super) fn write_address_sets(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
     let table = policy_table(&desired.local.links.bridge, &desired.local.enforcement);
     fastpath.firewall.converge(&table).map(drop)
+}
+
+/// Updates the backends and egress clients of VIPs, in one transaction with their policies.
+pub(super) fn write_backends(fastpath: &mut Fastpath, desired: &DesiredKernel) -> Result<(), Error> {
+    let host = &desired.local;
+    let mut tables = vec![policy_table(&host.links.bridge, &host.enforcement)];
+    tables.extend(vip_tables(&host.links.bridge, &host.rules.vips));
+    fastpath.firewall.change_together(&tables)?;
+    // The first backend behind sleeve creates a table that must end with the router.
+    fastpath.firewall.protect(&host.enforcement)
 }
 
 /// Writes the source filter. If the kernel permits it only without the rules for VXLAN, removes VXLAN from `desired`
