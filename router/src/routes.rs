@@ -61,7 +61,7 @@ impl Distance {
 }
 
 /// What the plan depends on about a peer, apart from its subnets and its RTT. Its containers do not matter.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct PeerInputs {
     announcer: Announcer,
     is_down: bool,
@@ -90,6 +90,7 @@ impl PeerInputs {
 }
 
 /// The announcements of all routers, and the routes that this host derives from them.
+#[derive(Clone)]
 pub(crate) struct Routes {
     settings: Arc<Settings>,
     /// The subnets of each router that announces any, including this one.

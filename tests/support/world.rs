@@ -12,6 +12,7 @@
 //!
 //!  rules.rs, traffic.rs    invariants that must always hold
 //!  policies.rs             network policies, and the invariant that they fail closed
+//!  vips.rs                 VIPs, in the worlds with policies
 //!  availability.rs         the invariant that containers are open;  alone.rs: a host boots without its peers
 //!  recovery.rs             convergence after the last fault
 //!  scenario.rs             generates and runs a world from a seed;  figures.rs: measures healthy worlds
@@ -53,6 +54,7 @@ mod secrecy;
 mod sites;
 mod traffic;
 mod unlike;
+mod vips;
 mod wan;
 mod workload;
 
@@ -272,6 +274,7 @@ impl World {
                 Effect::Native(nic, packet) => self.send_native(host, nic, packet),
                 Effect::Vxlan(to, frame) => self.send_vxlan(host, to, frame),
                 Effect::Frame(container, frame) => self.frame_arrives(container, &frame),
+                Effect::Lan(frame) => self.send_on_lan(host, &frame),
                 Effect::Reply(call, result) => self.answered(call, result),
                 Effect::Writes => self.check_state(host),
                 Effect::LinksChanged => self.check_links(host),

@@ -6,10 +6,12 @@ use weft_api::Status;
 use weft_gossip::Target;
 use weft_ipam::Allocator;
 
-use super::Node;
+use super::{LocalHost, Node};
 use crate::containers::index::NameIndex;
+use crate::reconcile::{DesiredKernel, Remotes};
 use crate::status::Overview;
 use crate::store::State;
+use crate::vip::PlanContext;
 
 impl Node {
     /// Returns the MTU of the containers in bytes. It may change while the host has none.
@@ -46,10 +48,10 @@ impl Node {
         self.overview(now).status()
     }
 
-    /// Computes names and policies from all records, and names the part in which the incremental result differs. That
-    /// indicates a bug. This is slow, and meant for the simulator.
+    /// Computes the desired state afresh, and names the part in which the incremental result
+    /// differs. `sent` is the sum of all kernel updates. This is slow, and meant for the simulator.
     #[must_use]
-    pub fn find_divergence(&self) -> Option<&'static str> {
+    pub fn find_divergence(&self, sent: &DesiredKernel) -> Option<&'static str> {
         let network = &self.peers.network;
         let settings = &self.local.settings;
         let mut names = NameIndex::new(settings.me);
@@ -59,9 +61,23 @@ impl Node {
         if names != self.local.names {
             return Some("names");
         }
-        let is_equal =
-            self.local.policies.matches_full_computation(&settings.kernel.bridge, &self.local.workloads());
-        (!is_equal).then_some("policies")
+        let LocalHost { containers, policies, vips, routes, .. } = &self.local;
+        let context = PlanContext { network, containers, names: &names, others: policies.other_interfaces() };
+        if vips.compute_plan(&context) != *vips.plan() {
+            return Some("VIPs");
+        }
+        let mut routes = routes.clone();
+        routes.inputs_changed();
+        if routes.update_plan(&context) {
+            return Some("routes");
+        }
+        if !policies.matches_full_computation(&settings.kernel.bridge, &self.local.workloads()) {
+            return Some("policies");
+        }
+        if sent.local != self.desired_host() {
+            return Some("links and rules");
+        }
+        (sent.remotes != Remotes::new(network.remotes(), sent.local.links.mac)).then_some("peers")
     }
 
     pub(super) fn overview(&self, now: Instant) -> Overview<'_> {

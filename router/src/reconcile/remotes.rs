@@ -7,7 +7,7 @@ use weft_fastpath::{ChangedRemotes, Fdb, MacAddr, Remote, RemoteId, Underlay, Up
 use weft_gossip::PeerName;
 
 /// The peers that have FDB entries.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remotes {
     /// The MAC address of our bridge.
     own: MacAddr,

@@ -51,6 +51,8 @@ pub(super) enum Effect {
     Vxlan(SocketAddr, Vec<u8>),
     /// A frame arrives at a container.
     Frame(usize, Vec<u8>),
+    /// Its router sends an ARP request for a VIP.
+    Lan(Vec<u8>),
     /// A call is answered.
     Reply(CallId, Result<Response, ApiError>),
     /// The router begins to write its state.
@@ -267,10 +269,11 @@ impl Host {
         }
     }
 
-    /// Checks what the router has derived incrementally, in a cluster that has had a policy.
+    /// Checks what the router has derived incrementally, in a cluster with policies or routes.
     fn compare_with_full_computation(&mut self) {
-        let router = self.router.as_ref().filter(|router| router.desired.local.enforcement.has_tables());
-        if let Some(part) = router.and_then(|router| router.node.find_divergence()) {
+        let Some(Router { node, sent, .. }) = &self.router else { return };
+        let is_checked = sent.local.enforcement.has_tables() || !sent.local.rules.subnets.routes.is_empty();
+        if is_checked && let Some(part) = node.find_divergence(sent) {
             self.effects.push_back(Effect::Broken(format!("the {part} differ from a full computation")));
         }
     }
@@ -301,7 +304,14 @@ impl Host {
             | Output::DnsClients(_) => {} // DNS and events are not simulated
             Output::FindRoute { .. } => {} // a simulated host has one address
             Output::Persist => self.write(),
-            Output::KernelUpdate(update) => self.enqueue(Job::Update(update)),
+            Output::KernelUpdate(update) => {
+                if let Some(router) = &mut self.router {
+                    router.sent.add(update.clone(), &mut Default::default());
+                }
+                self.enqueue(Job::Update(update));
+            }
+            Output::Listen(_) => {} // every host hears all ARP requests for the VIP
+            Output::Frame(_, frame) => self.effects.push_back(Effect::Lan(frame)),
             Output::Connect(call, link) => self.enqueue(Job::Connect(call, link)),
             Output::Probe { mac, size, datapath: ProbeDatapath::Native } => {
                 self.probe_natively(mac, if size == Size::Full { self.launch.mtu() } else { 0 });
@@ -323,7 +333,7 @@ impl Host {
             // The simulated containers only broadcast, so they have joined no group.
             Output::Snoop(_) => self.control(|node, time| node.handle_groups(Some([].into()), time)),
             Output::AttachAgain(_) => {} // the routes inside containers are not simulated
-            Output::Inspect(..) | Output::SavePods(_) | Output::Listen(_) | Output::Frame(..) => self
+            Output::Inspect(..) | Output::SavePods(_) => self
                 .effects
                 .push_back(Effect::Broken("an output that the simulation never requests".to_owned())),
         }

@@ -23,7 +23,7 @@ use weft_router::policy::entries::AppliedPolicy;
 use weft_router::store::State;
 
 use super::World;
-use super::container::id;
+use super::container::{id, number};
 use super::events::HostId;
 use super::kernel::Kernel;
 use super::workload::Operation;
@@ -155,7 +155,10 @@ impl World {
 
     fn write_policy(&mut self, host: HostId, name: &String, policy: Option<&AppliedPolicy>) {
         self.policies.changes += 1;
-        let entry = ClusterEntry::new(name, policy);
+        self.write_entry(host, &ClusterEntry::new(name, policy));
+    }
+
+    pub(super) fn write_entry(&mut self, host: HostId, entry: &ClusterEntry) {
         let hex = entry.encode().iter().map(|byte| format!("{byte:02x}")).collect();
         let request = Request::SetClusterEntries { entries: vec![hex] };
         self.run_operation(Operation::SendRequest(host, request));
@@ -167,7 +170,8 @@ impl World {
             let state = self.hosts[host].router.as_ref().map(|router| router.node.state());
             for attachment in state.into_iter().flat_map(|state| state.attachments) {
                 if attachment.names.is_empty() {
-                    let (names, id) = (vec![attachment.key.id.clone()], attachment.key.id);
+                    let id = attachment.key.id;
+                    let names = super::vips::names(number(&id));
                     let request = Request::SetNames { id, names, labels: ContainerLabels::new() };
                     self.run_operation(Operation::SendRequest(host, request));
                 }

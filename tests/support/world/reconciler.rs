@@ -102,7 +102,11 @@ impl Host {
         let has_vxlan = self.launch.fastpath && self.launch.has_vxlan;
         let mut status =
             KernelStatus { applied, has_vxlan, links, nic: self.nic(), ..KernelStatus::default() };
-        status.policy_hash = self.router.as_ref().and_then(|router| router.desired.local.policy_hash);
+        if let Some(router) = &self.router {
+            status.policy_hash = router.desired.local.policy_hash;
+            status.vips = router.desired.local.rules.vips.closed.clone();
+            status.nics = self.lan_nics();
+        }
         if self.launch.fastpath && !has_vxlan {
             status
                 .problems

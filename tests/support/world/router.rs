@@ -95,6 +95,8 @@ pub(super) struct Router {
     pub(super) received: Vec<weft_gossip::Input>,
     /// The desired kernel state.
     pub(super) desired: DesiredKernel,
+    /// The same, with the updates that the reconciler has yet to take.
+    pub(super) sent: DesiredKernel,
     /// The reconciler's queued jobs.
     pub(super) kernel_jobs: VecDeque<Job>,
     /// The last generation that the reconciler applied.
@@ -148,6 +150,7 @@ impl Router {
             data: Dataplane::new(&setup, now),
             quic: Endpoint::default(),
             received: Vec::new(),
+            sent: desired.clone(),
             desired,
             kernel_jobs: VecDeque::new(),
             applied: 0,

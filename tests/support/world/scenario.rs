@@ -98,6 +98,9 @@ pub fn run(seed: u64, shape: Shape) -> Result<Outcome, Box<SeedFailure>> {
     let (mut world, drawn) = draw(seed, shape);
     world.verbose = shape.verbose;
     world.begin_policies(shape.policies);
+    if shape.policies == Policies::Changing && seed.is_multiple_of(2) {
+        world.network.after(Duration::from_secs(1), World::change_vips);
+    }
     world.hosts.iter_mut().for_each(|host| host.verbose = shape.verbose);
     match run_phases(&mut world) {
         Ok(recovered) => Ok(Outcome {

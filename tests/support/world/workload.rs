@@ -135,7 +135,11 @@ impl World {
                 netns: self.policies.netns(*container),
                 netns_inode: *container as u64,
                 timeout_ms: ATTACH_TIMEOUT,
-                names: Vec::new(),
+                names: if self.policies.is_docker(*container) {
+                    Vec::new()
+                } else {
+                    super::vips::names(*container)
+                },
                 labels: weft_api::ContainerLabels::new(),
             }),
             Operation::Detach(container) => {
