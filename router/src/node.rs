@@ -166,6 +166,7 @@ impl Node {
             Event::Path { peer, path, state } => forwarding.datapaths.handle_path(peer, path, state, now),
             Event::Link { peer, sample } => forwarding.handle_link(peer, sample, mesh, now),
             Event::Congested(congestion) => forwarding.congestion = Some((congestion, now)),
+            Event::CpuWait(percent) => self.observed.starvation.handle_wait(percent, now),
             Event::Pong { peer, round_trip } => {
                 let answers = self.peers.pings.heartbeat_answered(peer, round_trip, &self.peers.network);
                 self.reply_all(answers);

@@ -7,6 +7,7 @@ pub(crate) mod drops;
 pub mod io;
 pub(crate) mod readiness;
 pub(crate) mod reporter;
+mod starvation;
 pub(crate) mod verdict;
 
 use std::collections::BTreeMap;

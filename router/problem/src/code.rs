@@ -136,6 +136,8 @@ codes! {
     LinkDegraded = "link-degraded" [],
     /// A gateway sends more than its link to other sites carries, so a queue in the network delays all traffic.
     UplinkCongested = "uplink-congested" [],
+    /// Under traffic, sleeve spends most of its time waiting for a CPU.
+    CpuStarved = "cpu-starved" [],
     /// Routers without a secret can join, and frames are unencrypted.
     NoSecret = "no-secret" [],
     /// The cluster secret is being replaced, and the old one is still accepted.

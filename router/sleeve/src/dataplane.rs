@@ -456,6 +456,11 @@ impl Dataplane {
         self.switch.flood.len()
     }
 
+    /// Returns the bytes that were captured, injected or relayed so far.
+    pub(crate) fn forwarded_bytes(&self) -> u64 {
+        self.counters.captured.bytes + self.counters.injected.bytes + self.counters.relayed.bytes
+    }
+
     /// Returns the socket counters, which the I/O threads update.
     pub fn io_counters(&mut self) -> &mut IoCounters {
         &mut self.counters.io

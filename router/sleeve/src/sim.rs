@@ -292,6 +292,7 @@ impl Net {
             | Event::Pong { .. }
             | Event::Link { .. }
             | Event::Congested(_)
+            | Event::CpuWait(_)
             | Event::Counters(_)) => events.push((self.now, event)),
         }
     }

@@ -18,6 +18,7 @@ use crate::containers::duplicates::Duplicates;
 pub(crate) struct Observations {
     /// Sleeve handshake messages that were rejected.
     pub(crate) handshakes_rejected: u64,
+    pub(crate) starvation: super::starvation::Starvation,
     /// Failed kernel changes, by the kind of change.
     pub(crate) kernel_failures: BTreeMap<&'static str, u64>,
     /// What the kernel's rules and the DNS server have dropped.

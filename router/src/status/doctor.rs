@@ -77,6 +77,7 @@ impl Overview<'_> {
         lines.extend(self.silent_kube_line());
         lines.extend(self.network.own_admission_problem(self.now).map(Finding::from));
         lines.extend(network::doctor::congestion_problem(self.network, self.now).map(Finding::from));
+        lines.extend(self.observed.starvation.problem(&self.settings.host, self.now).map(Finding::from));
         lines.extend(self.vips.host_findings(&self.vip_context()));
         let is_blocked =
             lines.iter().filter_map(Finding::problem).any(|problem| problem.code.makes_unready());

@@ -9,7 +9,12 @@ use anyhow::Result;
 use weft_tests::{scenario_alone, scenarios_alone};
 
 use crate::lan::{egress, publish};
-use crate::{datapath, multicast, policy_cluster, terminal};
+use crate::{datapath, multicast, overhead, policy_cluster, terminal};
+
+#[test]
+fn a_starved_router_warns_until_it_gets_a_larger_share_of_the_cpus() -> Result<()> {
+    scenario_alone(overhead::starved_router)
+}
 
 #[test]
 fn the_routers_do_not_work_more_when_gigabytes_pass_by_fastpath() -> Result<()> {

@@ -51,6 +51,8 @@ pub enum Event {
     },
     /// This gateway sends more than its link to other sites carries. Repeated about every second.
     Congested(Congestion),
+    /// The percentage of the last seconds that a worker has waited for a CPU. Only under traffic.
+    CpuWait(u8),
     /// The reply to [`super::Command::Counters`].
     Counters(Box<Counters>),
 }

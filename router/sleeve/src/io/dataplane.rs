@@ -17,6 +17,7 @@
 //! If the capture interface disappears, the coordinator reopens it when it returns. Sessions stay up meanwhile.
 
 mod coordinator;
+mod cpu_wait;
 mod driver;
 mod worker;
 
@@ -43,6 +44,9 @@ use worker::Worker;
 
 /// The upper limit for the default number of workers. Additional workers would mostly wait for the data plane lock.
 const MAX_THREADS: u8 = 8;
+
+/// The name of the worker threads.
+const WORKER_NAME: &str = "weft-data";
 
 /// The stack size per thread. It is a quarter of the default, because even unused stack counts against memory limits.
 const STACK: usize = 512 << 10;
@@ -93,7 +97,7 @@ pub fn spawn(
     for number in 0..count {
         let (sender, captures) = channel();
         let worker = Worker::new(number, &shared, captures)?;
-        handle.threads.push(thread("weft-data").spawn(move || worker.run())?);
+        handle.threads.push(thread(WORKER_NAME).spawn(move || worker.run())?);
         workers.push(sender);
     }
     let mut coordinator = Coordinator::new(Driver::new(shared), workers, config, kind, events);

@@ -3,7 +3,7 @@
 //! The coordinator sends only the packets that have waited for a slow link. Running this work on a separate thread lets
 //! the workers sleep without a timeout. The control plane sends commands through the [`DataplaneHandle`].
 
-use super::{DataplaneConfig, Driver, Shared, now};
+use super::{DataplaneConfig, Driver, Shared, cpu_wait::CpuWait, now};
 use crate::{
     dataplane::{Command, Event},
     io::capture::{Capture, CaptureKind, filter},
@@ -133,6 +133,7 @@ impl Coordinator {
         let shared = Arc::clone(&self.driver.shared);
         let waker = Arc::clone(&shared);
         let supervised = Supervised::thread("the data plane", move || waker.notify(Notice::Wake));
+        let mut cpu_wait = CpuWait::new(now());
         while !shared.stop.load(Ordering::Acquire) && !self.events.is_closed() {
             let first = notices.recv_timeout(self.pause());
             for notice in first.into_iter().chain(notices.try_iter().take(NOTICES_AT_ONCE)) {
@@ -152,6 +153,8 @@ impl Coordinator {
             });
             self.reopen_captures();
             self.set_filter();
+            let forwarded = shared.machine().data.forwarded_bytes();
+            self.backlog.extend(cpu_wait.measure(forwarded, now()).map(Event::CpuWait));
             self.report();
             supervised.answer();
         }

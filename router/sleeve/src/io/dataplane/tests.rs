@@ -122,6 +122,7 @@ impl Host {
                 | Event::Pong { .. }
                 | Event::Link { .. }
                 | Event::Congested(_)
+                | Event::CpuWait(_)
                 | Event::Counters(_)) => self.seen.push(event),
             }
         }
