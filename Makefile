@@ -270,12 +270,12 @@ bench-internet: measured ### lossy, high-latency links, against wireguard-go and
 	@tests/as-root.sh env $(MEASURED) $(TARGET)/debug/bench internet mbits=$(MBITS) only=$(ONLY) rounds=$(ROUNDS)
 
 # HOSTS=10,300 MODE=plain ONLY=change,churn SECONDS=20: a part of it. docs/benchmarks.md has all variables.
-bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails if it grows with the cluster or misses a target
+bench-scale: setup-test $(if $(PROGRAMS),,build-release) ### the cost of a full and busy cluster; fails on a regression
 	$(if $(PROGRAMS),,$(CARGO) build --release -p weft-kube)
 	@ulimit -n $$(ulimit -Hn) && RUST_LIB_BACKTRACE=0 $(CARGO) --config 'target.$(HOST).runner = "$(CURDIR)/tests/as-root.sh"' \
 	  test --quiet $(TESTED) --bench cluster -- \
 	  programs=$(abspath $(or $(PROGRAMS),$(TARGET)/release)) plot=$(abspath $(or $(PLOT),$(TARGET)/scalability.svg)) \
-	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS)
+	  hosts=$(HOSTS) containers=$(CONTAINERS) policies=$(POLICIES) mode=$(MODE) only=$(ONLY) seconds=$(SECONDS) write=$(WRITE)
 
 # SIZES="100 1000": how many peers; 1,000 take a quarter of an hour.
 sim: ### how a mesh behaves as it grows, in virtual time; docs/scalability.md

@@ -176,7 +176,10 @@ fn crates_depend_only_on_the_allowed_crates() -> Result<()> {
             ],
         ),
         ("weft-bench", &["weft-api", "weft-policy", "weft-sleeve", "weft-tests"]),
-        ("weft-scale", &["weft-api", "weft-gossip", "weft-mac", "weft-schema", "weft-testbed"]),
+        (
+            "weft-scale",
+            &["weft-api", "weft-gossip", "weft-mac", "weft-schema", "weft-sleeve", "weft-testbed"],
+        ),
         ("weft-testbed", &["weft-api"]),
         ("weft-examples", &["weft-testbed"]),
     ]);

@@ -10,7 +10,7 @@ use crate::cluster_id::ClusterId;
 use crate::codec::Blob;
 use crate::directory::{Entry, Signed};
 use crate::hello::{Hello, Introduction};
-use crate::identity::{Entropy, Identity};
+use crate::identity::{Entropy, Identity, Psk};
 use crate::keyring::Keyring;
 use crate::peer::PeerName;
 use crate::record::Record;
@@ -41,6 +41,11 @@ impl ScriptedHost {
         let signed = Signed::new(record, &identity);
         let config = Arc::new(SessionConfig { identity, psk, hello: Hello::OURS, introduction });
         Self { config, sessions: 0, signed, unpublished: Changes::new(), delta: Vec::new() }
+    }
+
+    /// The host's keys and those of its cluster, which sleeve needs too.
+    pub fn keys(&self) -> (Identity, Psk) {
+        (self.config.identity.clone(), self.config.psk.clone())
     }
 
     /// The record as last published.

@@ -15,7 +15,7 @@ use crate::crowd::Crowd;
 use crate::meter::Meter;
 use crate::record::{RANGE, SUBNET};
 use crate::workload::{self, GROUPS, Replica, UNSELECTED};
-use crate::{Settings, runtime_in, vxlan};
+use crate::{Settings, runtime_in, sleeve};
 
 /// How long any one step may take.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -39,8 +39,6 @@ pub(crate) struct Cluster<'a> {
     pub(crate) sidecar: Option<Process>,
     /// The router's containers, by application.
     pub(crate) containers: Vec<Local>,
-    /// The second router and its container, once it has joined.
-    pub(crate) second: Option<(Host, Container)>,
     pub(crate) crowd: Crowd,
     /// The namespace of everything that is scripted.
     pub(crate) scripted: Host,
@@ -66,7 +64,6 @@ impl<'a> Cluster<'a> {
             router: real_host("measured", fabric, settings, &scripted)?,
             sidecar: None,
             containers: Vec::new(),
-            second: None,
             crowd: Crowd::new(scripted.netns(), api.clone())?,
             api_runtime: runtime_in(scripted.netns())?,
             scripted,
@@ -141,25 +138,23 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Waits until a real router has a session and fastpath to every scripted host.
+    /// Waits until a real router has a session and sleeve to every scripted host.
     pub(crate) fn wait_for_peers(&self, router: &Host) -> Result<()> {
-        deadline::until_true(&format!("{} reaches all hosts over fastpath", router.name()), TIMEOUT, || {
+        deadline::until_true(&format!("{} reaches all hosts over sleeve", router.name()), TIMEOUT, || {
             deadline::pause(Duration::from_secs(1));
             let status = router.status()?;
             let sessions = status["connections"].as_array().into_iter().flatten();
-            Ok(sessions.filter(|session| session["datapath"] == "fastpath").count() >= self.hosts as usize)
+            Ok(sessions.filter(|session| session["datapath"] == "sleeve").count() >= self.hosts as usize)
         })?;
         Ok(())
     }
 
-    /// Returns the second router and its container, which is called [`BACKEND`]. The router joins only at the first
-    /// call, because it needs as much CPU time as the measured one.
-    pub(crate) fn take_second(&mut self) -> Result<(Host, Container)> {
-        if let Some(second) = self.second.take() {
-            return Ok(second);
-        }
+    /// Starts a second router, with a container that is called [`BACKEND`].
+    pub(crate) fn add_router(&self) -> Result<(Host, Container)> {
         let mut host = real_host("second", self.fabric, self.settings, &self.scripted)?;
         launch(&mut host, &[&self.router.address().to_string()])?;
+        host.wait_answers()?;
+        self.crowd.admit(&host)?;
         self.wait_for_peers(&host)?;
         if let Some(api) = &self.api {
             api.put_node(host.name(), host.address(), &host.peer_name()?);
@@ -246,8 +241,7 @@ fn real_host(name: &str, fabric: &Fabric, settings: &Settings, scripted: &Host) 
     Ok(host)
 }
 
-/// Starts a router that encrypts to the other real router, and uses fastpath to the scripted hosts.
 fn launch(host: &mut Host, more: &[&str]) -> Result<()> {
-    let vni = vxlan::VNI.to_string();
-    host.launch(&[&["--range", RANGE, "--trusted-subnets", SUBNET, "--vni", &vni], more].concat())
+    let threads = sleeve::THREADS.to_string();
+    host.launch(&[&["--range", RANGE, "--threads", &threads], more].concat())
 }

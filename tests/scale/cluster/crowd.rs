@@ -16,8 +16,9 @@ use weft_testbed::{Host, Netns};
 
 use crate::api_server::ApiServer;
 use crate::record::HostRecord;
+use crate::runtime_in;
+use crate::sleeve::{self, Routers, Sleeve};
 use crate::workload::{APPS, Replica};
-use crate::{runtime_in, vxlan};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -32,19 +33,40 @@ pub(crate) struct Crowd {
     hosts: Vec<Arc<Member>>,
     api: Option<ApiServer>,
     gossip: Runtime,
-    /// A real host's kernel answers probes, so they must not wait for gossip.
-    probes: Runtime,
+    /// As on a real host, heartbeats do not wait for gossip.
+    data_plane: Runtime,
+    sleeves: Vec<sleeve::Handle>,
+    routers: watch::Sender<Routers>,
 }
 
 impl Crowd {
     pub(crate) fn new(netns: &Netns, api: Option<ApiServer>) -> Result<Self> {
-        Ok(Self { hosts: Vec::new(), api, gossip: runtime_in(netns)?, probes: runtime_in(netns)? })
+        Ok(Self {
+            hosts: Vec::new(),
+            api,
+            gossip: runtime_in(netns)?,
+            data_plane: runtime_in(netns)?,
+            sleeves: Vec::new(),
+            routers: Default::default(),
+        })
+    }
+
+    /// Makes all hosts answer the sleeve handshakes of a real router.
+    pub(crate) fn admit(&self, router: &Host) -> Result<()> {
+        let name: PeerName = router.peer_name()?.parse()?;
+        self.routers.send_modify(|routers| routers.extend([(router.address().into(), name)]));
+        Ok(())
+    }
+
+    pub(crate) fn sleeve(&self, host: usize) -> &sleeve::Handle {
+        &self.sleeves[host]
     }
 
     /// Joins hosts to `router`, one after the other.
     pub(crate) fn join(&mut self, router: &Host, hosts: u32, containers: u32) -> Result<()> {
         let cluster = router.status()?["cluster_id"].as_str().context("there is no cluster")?.parse()?;
         let followed = router.peer_name()?.parse()?;
+        self.admit(router)?;
         for number in 0..hosts {
             let secret = ClusterKey::Secret(Token::Secret.read_key(&router.secret())?);
             let mut record = HostRecord::new(number, cluster, Keyring::new(secret));
@@ -55,7 +77,10 @@ impl Crowd {
             for index in number * containers..(number + 1) * containers {
                 self.run(&mut record, &Replica::new(index % APPS));
             }
-            self.probes.spawn(vxlan::answer_probes(record.address, record.bridge()));
+            let (identity, psk) = record.gossip.keys();
+            let (sleeve, handle) = Sleeve::new(identity, psk, self.routers.subscribe());
+            self.data_plane.spawn(sleeve.run(record.address));
+            self.sleeves.push(handle);
             let host = Arc::new(Member { record: watch::Sender::new(record), followed, lost: 0.into() });
             let joined = self.gossip.spawn(Arc::clone(&host).join(router.address()));
             self.gossip.block_on(joined)?.with_context(|| format!("host {number} cannot join"))?;
@@ -72,10 +97,9 @@ impl Crowd {
         address
     }
 
-    /// The underlay address of a host, and the address that its next container gets.
-    pub(crate) fn next_container(&self, host: u32) -> (Ipv4Addr, Ipv4Addr) {
-        let record = self.hosts[host as usize].record.borrow();
-        (record.address, record.free[0])
+    /// The address that the next container of a host gets.
+    pub(crate) fn next_container(&self, host: u32) -> Ipv4Addr {
+        self.hosts[host as usize].record.borrow().free[0]
     }
 
     pub(crate) fn start(&self, host: u32, app: u32) -> Remote {

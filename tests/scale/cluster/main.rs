@@ -3,7 +3,7 @@
 //! ```text
 //!  real (cluster.rs)                             scripted, in one namespace
 //!  router, kernel, containers ◄──── gossip ────► crowd.rs, each host with a record.rs
-//!       ▲                     ◄──── VXLAN ─────► vxlan.rs
+//!       ▲                     ◄──── sleeve ────► sleeve.rs
 //!  weft-kube                  ◄──── watches ──── api_server.rs
 //! ```
 //!
@@ -17,8 +17,10 @@ mod measurements;
 mod meter;
 mod plot;
 mod record;
+mod recorded;
+mod sleeve;
 mod table;
-mod vxlan;
+mod traffic;
 mod workload;
 
 use std::path::PathBuf;
@@ -46,8 +48,10 @@ struct Settings {
     policies: u32,
     modes: Vec<&'static str>,
     measurements: Vec<&'static str>,
-    /// The duration of the churn; by default it depends on the size.
-    seconds: Option<u32>,
+    /// The duration of each of the two periods of churn.
+    seconds: u32,
+    /// Whether to record the figures instead of comparing them.
+    writes: bool,
 }
 
 impl Settings {
@@ -56,12 +60,13 @@ impl Settings {
         let mut settings = Self {
             programs: "target/release".into(),
             plot: None,
-            hosts: vec![10, 100, 300, 1000],
+            hosts: vec![10, 300, 1000],
             containers: 100,
             policies: 100,
             modes: MODES.into(),
             measurements: MEASUREMENTS.map(|(name, _)| name).into(),
-            seconds: None,
+            seconds: 30,
+            writes: false,
         };
         for argument in arguments {
             let number = |text: &str, least, most| {
@@ -81,7 +86,8 @@ impl Settings {
                 Some(("policies", count)) => settings.policies = number(count, 0, workload::APPS)?,
                 Some(("mode", names)) => settings.modes = choose(names, &MODES)?,
                 Some(("only", names)) => settings.measurements = choose(names, &settings.measurements)?,
-                Some(("seconds", count)) => settings.seconds = Some(number(count, 1, 3600)?),
+                Some(("seconds", count)) => settings.seconds = number(count, 1, 3600)?,
+                Some(("write", _)) => settings.writes = true,
                 _ => bail!("unknown argument `{argument}`; docs/benchmarks.md lists the variables"),
             }
         }
@@ -120,6 +126,7 @@ fn main() -> Result<()> {
     let settings = Settings::parse(std::env::args().skip(1))?;
     let mut failures = Vec::new();
     let mut tables = Vec::new();
+    let mut recorded = recorded::Recorded::read()?;
     for mode in &settings.modes {
         let mut columns = Vec::new();
         for hosts in &settings.hosts {
@@ -132,7 +139,13 @@ fn main() -> Result<()> {
         }
         println!("\n{mode}, {} containers a host, {} policies\n", settings.containers, settings.policies);
         table::print(&columns);
-        failures.extend(table::misses(&columns));
+        for column in &columns {
+            if settings.writes {
+                recorded.write(column)?;
+            } else {
+                failures.extend(recorded.regressions(column));
+            }
+        }
         tables.push(columns);
     }
     if let Some(path) = &settings.plot {

@@ -8,33 +8,36 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use weft_mac::MacAddr;
-use weft_testbed::traffic::{Pinger, wait_reaches};
 use weft_testbed::{Host, deadline};
 
 use crate::cluster::{BACKEND, Cluster, TIMEOUT};
 use crate::crowd::Remote;
-use crate::meter::{Meter, percentile};
-use crate::table::{Column, FULL, Row};
-use crate::vxlan;
-use crate::workload::{APPS, CLIENT, PORT, UNSELECTED};
+use crate::meter::Meter;
+use crate::table::{Column, Row};
+use crate::traffic;
+use crate::workload::{APPS, CLIENT, PORT, Replica, UNSELECTED};
 
 type Measurement = fn(&mut Cluster<'_>, &mut Column) -> Result<()>;
 
-/// In the order in which they run: the last two add a router, and the last cuts it off.
-pub(crate) const MEASUREMENTS: [(&str, Measurement); 6] = [
+/// In the order in which they run: the last two leave hosts cut off.
+pub(crate) const MEASUREMENTS: [(&str, Measurement); 10] = [
     ("change", |cluster, column| change(cluster, column)),
+    ("backend", |cluster, column| backend(cluster, column)),
     ("start", |cluster, column| start(cluster, column)),
+    ("sparse", |cluster, column| traffic::sparse(cluster, column)),
     ("rest", |cluster, column| rest(cluster, column)),
     ("churn", |cluster, column| churn(cluster, column)),
-    ("restart", restart),
-    ("failover", failover),
+    ("latency", |cluster, column| latency(cluster, column)),
+    ("restart", traffic::restart),
+    ("failover", |cluster, column| failover(cluster, column)),
+    ("dead", |cluster, column| traffic::dead(cluster, column)),
 ];
 
 const SECOND: Duration = Duration::from_secs(1);
 const SECONDS_A_DAY: f64 = 86_400.0;
 const CHANGES_A_SECOND: u32 = 20;
-/// How often the churn is sampled: 100 times in five minutes.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
+/// How often a local container starts under churn.
+const SAMPLE_INTERVAL: Duration = SECOND;
 /// Longer than the router's housekeeping interval.
 const REST: Duration = Duration::from_secs(32);
 const VIPS: usize = 50;
@@ -48,18 +51,38 @@ pub(crate) fn heap(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
 }
 
 /// Starts and stops containers on the scripted hosts in turn. Host 0 is left to [`time_to_kernel`].
-#[derive(Default)]
 struct Turnover {
     running: VecDeque<Remote>,
+    /// With this many running, starts and stops alternate.
+    limit: usize,
     started: u32,
 }
 
 impl Turnover {
     /// Enough that a start and its stop do not cancel each other out in one batch.
-    const RUNNING: usize = 15;
+    const FEW: usize = 15;
+
+    fn new(limit: usize) -> Self {
+        Self { running: VecDeque::new(), limit, started: 0 }
+    }
+
+    /// Makes [`CHANGES_A_SECOND`] steps until `end`.
+    fn run(&mut self, cluster: &Cluster<'_>, end: Instant) -> Result<()> {
+        repeat(SECOND / CHANGES_A_SECOND, end, || {
+            // The factor is coprime to `APPS`, so even a short run has applications of all kinds.
+            self.step(cluster, self.started * 137 % APPS);
+            Ok(())
+        })
+    }
+
+    fn stop_all(self, cluster: &Cluster<'_>) {
+        for container in &self.running {
+            cluster.crowd.stop(container);
+        }
+    }
 
     fn step(&mut self, cluster: &Cluster<'_>, app: u32) {
-        if self.running.len() < Self::RUNNING {
+        if self.running.len() < self.limit {
             self.started += 1;
             self.running.push_back(cluster.crowd.start(1 + self.started % (cluster.hosts - 1), app));
         } else if let Some(oldest) = self.running.pop_front() {
@@ -75,10 +98,10 @@ fn time_to_kernel(cluster: &Cluster<'_>) -> Result<f64> {
     let to = SocketAddrV4::new(server.address(), PORT);
     let socket = server.netns().run(|| Ok(UdpSocket::bind(to)?))?;
     socket.set_read_timeout(Some(Duration::from_millis(20)))?;
-    let (host, client) = cluster.crowd.next_container(0);
+    let client = cluster.crowd.next_container(0);
     let is_admitted = || {
         let from = SocketAddrV4::new(client, FLOWS.fetch_add(1, Ordering::Relaxed));
-        cluster.scripted.netns().run(|| vxlan::send(host, from, cluster.router.address(), to))?;
+        cluster.crowd.sleeve(0).send(from, to)?;
         anyhow::Ok(socket.recv(&mut [0]).is_ok())
     };
     let is_in_fdb = || {
@@ -96,20 +119,38 @@ fn time_to_kernel(cluster: &Cluster<'_>) -> Result<f64> {
     Ok(took.as_secs_f64())
 }
 
-fn change(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
-    for (row, app) in [(Row::Change, UNSELECTED), (Row::SelectedChange, CLIENT)] {
-        let mut turnover = Turnover::default();
-        let cost = cluster.meter()?.cost(20, || {
-            turnover.step(cluster, app);
-            Ok(())
-        })?;
-        column.record(row, cost);
+/// Returns the milliseconds of CPU time for a start or a stop of this application elsewhere.
+fn cost_of_change(cluster: &Cluster<'_>, app: u32) -> Result<f64> {
+    let mut turnover = Turnover::new(Turnover::FEW);
+    let cost = cluster.meter()?.cost(20, || {
+        turnover.step(cluster, app);
+        Ok(())
+    });
+    turnover.stop_all(cluster);
+    cost
+}
+
+fn backend(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+    // Only kube-proxy knows the pods of a service.
+    if cluster.sidecar.is_some() {
+        return Ok(());
     }
+    let vip = format!("10.99.0.99:{PORT}");
+    let backends = format!("{}:{PORT}", Replica::new(CLIENT).names()[0]);
+    cluster.router.expect(&["publish", &vip, &backends])?;
+    column.record(Row::BackendChange, cost_of_change(cluster, CLIENT)?);
+    cluster.router.expect(&["publish", "--remove", &vip]).map(drop)
+}
+
+fn change(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+    column.record(Row::Change, cost_of_change(cluster, UNSELECTED)?);
+    column.record(Row::SelectedChange, cost_of_change(cluster, CLIENT)?);
     // A router that ignored the changes would be cheap too.
     time_to_kernel(cluster).map(drop)
 }
 
 fn start(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+    traffic::start(cluster, column)?;
     let mut started = Vec::new();
     let cost = cluster.meter()?.cost(1, || cluster.start(0).map(|container| started.push(container)))?;
     column.record(Row::Start, cost);
@@ -122,15 +163,17 @@ fn rest(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
     meter.wait_for_rest()?;
     let observe = || {
         let before = meter.written()?;
+        let sent = traffic::sent(cluster)?;
         let load = meter.load(REST);
-        anyhow::Ok((load, meter.written()? - before))
+        anyhow::Ok((load, traffic::sent(cluster)? - sent, meter.written()? - before))
     };
     // The first period may include the deferred write of an earlier change.
-    let (load, written) = match observe()? {
-        (_, written) if written > 0.0 => observe()?,
+    let (load, sent, written) = match observe()? {
+        (.., written) if written > 0.0 => observe()?,
         first => first,
     };
     column.record(Row::RestCpu, 100.0 * load);
+    column.record(Row::RestBytes, sent / 1e3 / REST.as_secs_f64());
     column.record(Row::RestWrites, written * SECONDS_A_DAY / REST.as_secs_f64());
     Ok(())
 }
@@ -146,62 +189,52 @@ fn repeat(interval: Duration, end: Instant, mut work: impl FnMut() -> Result<()>
     Ok(())
 }
 
+/// Starts containers on the other hosts, and on this one none.
 fn churn(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
-    let duration = SECOND * cluster.settings.seconds.unwrap_or(if cluster.hosts == FULL { 300 } else { 30 });
+    let duration = SECOND * cluster.settings.seconds;
     let mut processes = vec![(Row::RouterCpu, cluster.router.running()?)];
     processes.extend(cluster.sidecar.iter().map(|sidecar| (Row::SidecarCpu, sidecar)));
     let used: Vec<_> = processes.iter().map(|(_, process)| process.cpu_time()).collect::<Result<_>>()?;
     let lost = cluster.crowd.sessions_lost();
     let written = cluster.meter()?.written()?;
-    let end = deadline::now() + duration;
-    let mut attaches = Vec::new();
-    let sampled = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut turnover = Turnover::default();
-            repeat(SECOND / CHANGES_A_SECOND, end, || {
-                // The factor is coprime to `APPS`, so that even a short run has selected and other applications.
-                turnover.step(cluster, turnover.started * 137 % APPS);
-                Ok(())
-            })
-        });
-        repeat(SAMPLE_INTERVAL, end, || {
-            let container = cluster.start(0)?;
-            attaches.push(container.took.as_secs_f64());
-            column.record(Row::Lag, time_to_kernel(cluster)?);
-            cluster.stop(&container)?;
-            heap(cluster, column)
-        })
-    });
+    let sent = traffic::sent(cluster)?;
+    // Every scripted host has at least 50 free addresses.
+    let mut turnover = Turnover::new(50 * (cluster.hosts as usize - 1));
+    turnover.run(cluster, deadline::now() + duration)?;
     for ((row, process), before) in processes.into_iter().zip(used) {
         column.record(row, 100.0 * (process.cpu_time()? - before).div_duration_f64(duration));
     }
     column.record(Row::SessionsLost, (cluster.crowd.sessions_lost() - lost).into());
     column.record(Row::ChurnWrites, (cluster.meter()?.written()? - written) / duration.as_secs_f64());
-    sampled?;
-    column.record(Row::Attach, percentile(attaches, 99));
+    column.record(Row::ChurnBytes, (traffic::sent(cluster)? - sent) / 1e3 / duration.as_secs_f64());
+    // A router that fell behind would be cheap too.
     column.record(Row::Lag, time_to_kernel(cluster)?);
+    heap(cluster, column)?;
+    turnover.stop_all(cluster);
+    cluster.meter()?.wait_for_rest()
+}
+
+/// Times local starts and remote changes, while containers come and go on the other hosts.
+fn latency(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+    let end = deadline::now() + SECOND * cluster.settings.seconds;
+    let lost = cluster.crowd.sessions_lost();
+    std::thread::scope(|scope| {
+        scope.spawn(|| Turnover::new(Turnover::FEW).run(cluster, end));
+        repeat(SAMPLE_INTERVAL, end, || {
+            let container = cluster.start(0)?;
+            column.record(Row::Attach, container.took.as_secs_f64());
+            column.record(Row::Lag, time_to_kernel(cluster)?);
+            cluster.stop(&container)?;
+            heap(cluster, column)
+        })
+    })?;
+    column.record(Row::SessionsLost, (cluster.crowd.sessions_lost() - lost).into());
     Ok(())
 }
 
-fn restart(cluster: &mut Cluster<'_>, column: &mut Column) -> Result<()> {
-    let (second, client) = cluster.take_second()?;
-    let server = cluster.start(UNSELECTED)?;
-    let address = server.container.address();
-    wait_reaches(client.netns(), address, TIMEOUT)?;
-    cluster.router.wait_datapath(&second, "sleeve", TIMEOUT)?;
-    Meter::new([cluster.router.running()?, second.running()?]).wait_for_rest()?;
-    let pinger = Pinger::start(client.netns(), address, Duration::from_millis(10))?;
-    cluster.restart()?;
-    wait_reaches(client.netns(), address, TIMEOUT)?;
-    cluster.wait_for_peers(&cluster.router)?;
-    column.record(Row::Restart, pinger.finish()?.longest_gap().as_secs_f64());
-    cluster.second = Some((second, client));
-    cluster.stop(&server)
-}
-
 /// The second router owns all VIPs and loses power. The measured one has the only other backend, so it takes over.
-fn failover(cluster: &mut Cluster<'_>, column: &mut Column) -> Result<()> {
-    let (mut owner, _backend) = cluster.take_second()?;
+fn failover(cluster: &Cluster<'_>, column: &mut Column) -> Result<()> {
+    let (mut owner, _backend) = cluster.add_router()?;
     let owned = |host: &Host| anyhow::Ok(host.netns().ip("-4 -o address show dev eth0")?.lines().count() - 1);
     let backend = format!("{BACKEND}:{PORT}");
     let vips: Vec<_> = (0..VIPS).map(|index| format!("10.99.0.{}:{PORT}", 100 + index)).collect();

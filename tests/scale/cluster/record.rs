@@ -8,14 +8,14 @@ use weft_gossip::schema::{Message, Schema as _};
 use weft_gossip::{ClusterId, DEFAULT_PORT, Keyring, RawEntry, RecordEntry as _, ScriptedHost, Stage, codec};
 use weft_mac::MacAddr;
 use weft_schema::{Kind, ipam, record as wire};
+use weft_sleeve::suite::Suites;
 
-use crate::vxlan;
 use crate::workload::{Replica, group};
 
 pub(crate) const HOST_LIMIT: u32 = 2000;
 /// The underlay addresses of the scripted hosts.
 pub(crate) const SUBNET: &str = "10.98.0.0/16";
-pub(crate) const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
+const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(10, 98, 0, 1);
 /// The range of the containers. Each scripted host owns a block in its upper half.
 pub(crate) const RANGE: &str = "10.32.0.0/12";
 const PREFIX_LENGTH: u8 = 12;
@@ -23,6 +23,15 @@ const FIRST_BLOCK: Ipv4Addr = Ipv4Addr::new(10, 40, 0, 0);
 const BLOCK: u32 = 256;
 /// The time of all leases, in milliseconds since the Unix epoch.
 const SINCE: u64 = 1_700_000_000_000;
+
+pub(crate) fn underlay_address(host: u32) -> Ipv4Addr {
+    Ipv4Addr::from(FIRST_HOST.to_bits() + host)
+}
+
+/// Returns the address of a container that runs on this host all the time.
+pub(crate) fn first_container(host: u32) -> Ipv4Addr {
+    Ipv4Addr::from(FIRST_BLOCK.to_bits() + host * BLOCK + 1)
+}
 
 pub(crate) struct HostRecord {
     pub(crate) gossip: ScriptedHost,
@@ -36,16 +45,17 @@ pub(crate) struct HostRecord {
 
 impl HostRecord {
     pub(crate) fn new(number: u32, cluster: ClusterId, keyring: Keyring) -> Self {
-        let address = Ipv4Addr::from(FIRST_HOST.to_bits() + number);
+        let address = underlay_address(number);
         let gossip = ScriptedHost::new(number.into(), (address, DEFAULT_PORT).into(), cluster, keyring);
         let owner = gossip.record().name.as_u64();
         let first = FIRST_BLOCK.to_bits() + number * BLOCK;
         let free = (first + 1..first + BLOCK).map(Ipv4Addr::from).collect();
         let mut host = Self { gossip, address, free, is_voting: false, votes: BTreeMap::new() };
         let offer = wire::Offer {
-            fastpath: Some(wire::Fastpath::Port(vxlan::PORT.into())),
-            vni: vxlan::VNI,
-            plaintext: Some(wire::Plaintext::Everywhere(())),
+            sleeve: Some(DEFAULT_PORT.into()),
+            suites: Suites::accepted(true).bits().into(),
+            lowest_sleeve_version: (*weft_sleeve::VERSIONS.start()).into(),
+            highest_sleeve_version: (*weft_sleeve::VERSIONS.end()).into(),
             ..Default::default()
         };
         host.set(Kind::Offer, &(), &offer);

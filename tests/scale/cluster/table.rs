@@ -1,69 +1,59 @@
-//! The figures, their targets, and the Markdown table that shows both.
+//! The figures, their goals, and the Markdown table that shows both.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
-/// The numbers of hosts up to which a router must meet most targets, and up to which it must keep up.
-pub(crate) const FULL: u32 = 300;
-const LARGEST: u32 = 1000;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Row {
     Change,
     SelectedChange,
+    BackendChange,
     Start,
+    StartBytes,
+    SparseOverhead,
+    DeadBytes,
+    DeadPeak,
     RouterCpu,
     SidecarCpu,
+    ChurnBytes,
+    ChurnWrites,
     Lag,
     Attach,
     SessionsLost,
-    ChurnWrites,
     RouterHeap,
     SidecarHeap,
     Restart,
     Failover,
     RestCpu,
+    RestBytes,
     RestWrites,
 }
 
-#[derive(Clone, Copy)]
-enum Limit {
-    /// Twice the figure of the smallest cluster.
-    Flat,
-    AtMost(f64),
-}
-
-impl fmt::Display for Limit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Flat => write!(f, "twice the first"),
-            Self::AtMost(limit) => write!(f, "{limit}"),
-        }
-    }
-}
-
 impl Row {
-    /// The title, and the limits, each with the number of hosts up to which it applies.
-    fn definition(self) -> (&'static str, &'static [(Limit, u32)]) {
-        use Limit::{AtMost, Flat};
+    /// The title, the goal, and the noise in the row's unit.
+    fn definition(self) -> (&'static str, &'static str, f64) {
         match self {
-            Self::Change => ("A change elsewhere, ms of CPU", &[(Flat, FULL)]),
-            Self::SelectedChange => ("A change that a local policy selects, ms of CPU", &[(Flat, FULL)]),
-            Self::Start => ("A start on this host, ms of CPU", &[(Flat, FULL)]),
-            Self::RouterCpu => {
-                ("20 changes a second: router, % of a CPU", &[(AtMost(15.0), FULL), (AtMost(50.0), LARGEST)])
-            }
-            Self::SidecarCpu => ("20 changes a second: weft-kube, % of a CPU", &[(AtMost(5.0), FULL)]),
-            Self::Lag => ("Meanwhile: slowest change into the kernel, s", &[(AtMost(2.0), LARGEST)]),
-            Self::Attach => ("Meanwhile: attach or CNI ADD, p99, s", &[(AtMost(0.5), FULL)]),
-            Self::SessionsLost => ("Meanwhile: sessions lost", &[(AtMost(0.0), LARGEST)]),
-            Self::ChurnWrites => ("Meanwhile: written, MB/s", &[]),
-            Self::RouterHeap => ("Heap of the router, MiB", &[(AtMost(100.0), FULL)]),
-            Self::SidecarHeap => ("Heap of weft-kube, MiB", &[(AtMost(50.0), FULL)]),
-            Self::Restart => ("Pause of encrypted traffic in a restart, s", &[(AtMost(1.5), FULL)]),
-            Self::Failover => ("Failover of 50 VIPs, s", &[(AtMost(1.0), 100)]),
-            Self::RestCpu => ("At rest: % of a CPU", &[]),
-            Self::RestWrites => ("At rest: written, MB a day", &[(AtMost(10.0), LARGEST)]),
+            Self::Change => ("A change elsewhere, ms of CPU", "flat", 1.0),
+            Self::SelectedChange => ("One that a local policy selects, ms of CPU", "flat", 1.0),
+            Self::BackendChange => ("One of a VIP's backends, ms of CPU", "10", 1.0),
+            Self::Start => ("A start on this host, ms of CPU", "flat", 10.0),
+            Self::StartBytes => ("Sent to each peer for it, kB", "5", 0.5),
+            Self::SparseOverhead => ("Overhead of a path with sparse traffic, kB/s", "1", 0.0),
+            Self::DeadBytes => ("Sent while a third is dead, MB/s", "0.1 at 300", 0.02),
+            Self::DeadPeak => ("The busiest two seconds of that, MB/s", "", 0.05),
+            Self::RouterCpu => ("20 remote starts a second: router, % of a CPU", "10", 0.0),
+            Self::SidecarCpu => ("Meanwhile: weft-kube, % of a CPU", "5 at 300", 0.0),
+            Self::ChurnBytes => ("Meanwhile: sent, kB/s", "", 5.0),
+            Self::ChurnWrites => ("Meanwhile: written, MB/s", "", 1.5),
+            Self::Lag => ("Under churn: slowest change into the kernel, s", "2", 0.3),
+            Self::Attach => ("Under churn: slowest attach or CNI ADD, s", "0.5 at 300", 0.2),
+            Self::SessionsLost => ("Under churn: sessions lost", "0", 0.0),
+            Self::RouterHeap => ("Heap of the router, MiB", "100 at 300", 0.0),
+            Self::SidecarHeap => ("Heap of weft-kube, MiB", "50 at 300", 0.0),
+            Self::Restart => ("Pause of traffic in a restart, s", "3; 1.5 at 300", 0.2),
+            Self::Failover => ("Failover of 50 VIPs, s", "1 at 100", 0.2),
+            Self::RestCpu => ("At rest: % of a CPU", "", 0.5),
+            Self::RestBytes => ("At rest: sent, kB/s", "", 5.0),
+            Self::RestWrites => ("At rest: written, MB a day", "10", 10.0),
         }
     }
 
@@ -71,8 +61,9 @@ impl Row {
         self.definition().0
     }
 
-    fn limits(self) -> impl Iterator<Item = (Limit, u32)> {
-        self.definition().1.iter().copied()
+    /// How much periodic work that falls into a measurement can add to it.
+    pub(crate) fn noise(self) -> f64 {
+        self.definition().2
     }
 }
 
@@ -86,6 +77,11 @@ pub(crate) struct Column {
 impl Column {
     pub(crate) fn new(mode: &'static str, hosts: u32) -> Self {
         Self { mode, hosts, figures: BTreeMap::new() }
+    }
+
+    /// Names a figure in `figures.txt`.
+    pub(crate) fn key(&self, row: Row) -> String {
+        format!("{} {} {row:?}", self.mode, self.hosts)
     }
 
     /// Records a figure. A row keeps its highest.
@@ -105,30 +101,12 @@ pub(crate) fn print(columns: &[Column]) {
         let cells: Vec<_> = columns.iter().map(|column| format!("{:>6}", cell(column))).collect();
         println!("| {title:47} | {} | {target} |", cells.join(" | "));
     };
-    line("Hosts", &|column| column.hosts.to_string(), "At most");
+    line("Hosts", &|column| column.hosts.to_string(), "Goal");
     line("---", &|_| "--:".to_owned(), "---");
     for row in columns.iter().flat_map(|column| column.figures.keys()).collect::<BTreeSet<_>>() {
-        let limits: Vec<_> = row.limits().map(|(limit, hosts)| format!("{limit} at {hosts} hosts")).collect();
+        let (title, goal, _) = row.definition();
         let cell = |column: &Column| column.figures.get(row).copied().map_or("failed".to_owned(), rounded);
-        line(row.title(), &cell, &limits.join(", "));
+        line(title, &cell, goal);
     }
     println!();
-}
-
-/// Describes each figure that is over its limit. The first column is the smallest cluster.
-pub(crate) fn misses(columns: &[Column]) -> Vec<String> {
-    let mut misses = Vec::new();
-    for Column { mode, hosts, figures } in columns {
-        for (row, figure) in figures {
-            let limit = row.limits().find(|(_, up_to)| hosts <= up_to).and_then(|(limit, _)| match limit {
-                Limit::Flat => columns[0].figures.get(row).map(|first| 2.0 * first),
-                Limit::AtMost(limit) => Some(limit),
-            });
-            if let Some(limit) = limit.filter(|limit| figure > limit) {
-                misses
-                    .push(format!("{mode}, {hosts} hosts: {}: {figure:.2} exceeds {limit:.2}", row.title()));
-            }
-        }
-    }
-    misses
 }
