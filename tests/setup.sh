@@ -99,7 +99,10 @@ case $part in
       fail "packages and static binaries are built with apt: use the Dockerfile, as the README shows"
     want dpkg-shlibdeps=dpkg-dev
     ;;
-  kernels) want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils ipvsadm=ipvsadm nc.openbsd=netcat-openbsd ;;
+  kernels)
+    want qemu-system-x86_64=qemu-system-x86 busybox=busybox-static depmod=kmod xz=xz-utils
+    want ipvsadm=ipvsadm nc.openbsd=netcat-openbsd wg=wireguard-tools
+    ;;
   kubernetes)
     want containerd=containerd runc=runc jq=jq busybox=busybox-static iptables=iptables /usr/lib/cni/loopback=containernetworking-plugins
     want conntrack=conntrack ipset=ipset curl=curl pkill=procps nc.openbsd=netcat-openbsd openssl=openssl tcpdump=tcpdump

@@ -28,7 +28,9 @@ for program in "${!filters_of[@]}"; do
   script+="; ${path_of[$program]@Q} --test-threads=2 ${filters_of[$program]} || code=1"
 done
 weft=${CARGO_TARGET_DIR:-$PWD/target}/debug/weft
-[ -n "${QUICK:-}" ] || script+="; kernels/ipvs.sh ${weft@Q} || code=1; kernels/neighbours.sh ${weft@Q} || code=1"
+for name in ipvs wireguard neighbours; do
+  [ -n "${QUICK:-}" ] || script+="; kernels/$name.sh ${weft@Q} || code=1"
+done
 code=0
 for release; do
   "$here/run.sh" "$release" bash -c "$script; exit \$code" || code=1
