@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!  start:  refuse or go on → lock and read the state → acquire sockets and bridge → set up the kernel → start the data plane
+//!          (after a restart, the data plane comes before the kernel)
 //!  loop:   expired timers, then a batch of events from one source → Node → execute its outputs in order
 //!  stop:   close the sockets; bridge, containers and state stay for the next start
 //! ```
@@ -16,6 +17,7 @@ mod resources;
 mod saved;
 mod service;
 mod settings;
+mod sleeve;
 
 use std::path::Path;
 use std::time::Duration;
@@ -63,7 +65,7 @@ use settings::{capture_mode, name_server, native};
 use weft_dns::NameServer;
 use weft_sleeve::dataplane::{Command, Event};
 use weft_sleeve::io::capture::CaptureKind;
-use weft_sleeve::io::dataplane::{self, DataplaneConfig, DataplaneHandle};
+use weft_sleeve::io::dataplane::DataplaneHandle;
 
 /// The capacity of the data plane's event queue. While it is full, the data plane keeps further events in its own
 /// buffer, which drops the oldest on overflow.
@@ -566,10 +568,20 @@ impl Parts {
             route_masquerade: config.route_masquerade,
             host_boot: host::boot_id(),
         };
-        // In a large cluster, the dump and the saved records take most of the time of a start, so they overlap.
-        let mut dump = resources.fastpath.entries.dump().await?;
         let (mut node, identity) = saved::restore(config, kernel, resources, store, loaded).await?;
-        let (me, noise_key) = (identity.name(), *identity.noise_key());
+        let me = identity.name();
+        let (events_in, mut events) = mpsc::channel(EVENTS);
+        let mtu = node.mtu();
+        let mut data = None;
+        // Without the previous run's rules, frames must wait until policies are in force again.
+        if resources.fastpath.can_forward().await {
+            data = sleeve::spawn(config, resources, &node, &identity, events_in.clone())?;
+        }
+        if let Some(data) = &data {
+            sleeve::resume(&mut node, data, &mut events).await?;
+        }
+        // In a large cluster, the dump and the indexes take most of a start, so they overlap.
+        let mut dump = resources.fastpath.entries.dump().await?;
         let (local, remotes) = node.start(clock::now());
         let remotes = Remotes::new(remotes, local.links.mac);
         let found = dump.finish().await?;
@@ -596,28 +608,10 @@ impl Parts {
         if status.has_vxlan {
             prober.open();
         }
-        if let Some(udp) = resources.udp.as_mut().filter(|_| config.gateway) {
-            udp.start_quic(&mut resources.transport, &identity).context("cannot start QUIC")?;
-        }
-        let (events_in, events) = mpsc::channel(EVENTS);
-        let data = resources.udp.take().map(|sockets| {
-            let config = DataplaneConfig {
-                me,
-                noise_key,
-                psk: node.psk().clone(),
-                interface: resources.fastpath.bridge().capture(),
-                mtu: node.mtu(),
-                capture: capture_mode(config),
-                threads: config.threads.unwrap_or_else(dataplane::suitable_threads),
-            };
-            dataplane::spawn(config, sockets, events_in)
-        });
-        let data = data.transpose().context("cannot start sleeve")?;
-        if let Some(data) = &data {
-            if let Some(rate) = config.uplink_rate {
-                data.send(Command::UplinkRate(rate))?;
-            }
-            data.send(Command::DownlinkRate { peer: me, rate: config.downlink_rate })?;
+        match &data {
+            Some(data) if mtu != node.mtu() => data.set_mtu(node.mtu()),
+            Some(_) => {}
+            None => data = sleeve::spawn(config, resources, &node, &identity, events_in)?,
         }
         if let Err(error) = protection::record(config) {
             tracing::error!(%error, "cannot record whether the next launch needs a secret");

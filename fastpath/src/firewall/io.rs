@@ -254,10 +254,14 @@ impl Firewall {
         }
     }
 
+    /// Returns the source filter in the kernel.
+    pub(crate) fn source_filter(&self) -> Option<Table> {
+        self.observe(&filter::table_id(&self.bridge)).ok()?.table
+    }
+
     /// Whether the source filter in the kernel is that of an exposed host. A missing one is not.
     pub fn is_host_open(&self) -> bool {
-        let found = self.observe(&filter::table_id(&self.bridge)).ok().and_then(|state| state.table);
-        found.is_some_and(|table| !filter::Hidden::is_in(&table))
+        self.source_filter().is_some_and(|table| !filter::Hidden::is_in(&table))
     }
 
     /// Returns the [stamp](crate::Permits::stamp) of the permits in the kernel, if there is one.

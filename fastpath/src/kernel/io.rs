@@ -145,6 +145,14 @@ impl Fastpath {
         Ok(observe::links(&self.kernel, &self.bridge).await?.actual)
     }
 
+    /// Whether an earlier run has left its sleeve port up, and no flush has removed its rules.
+    pub async fn can_forward(&self) -> bool {
+        let Ok(actual) = self.observe_links().await else { return false };
+        let capture = actual.links.get(&self.bridge.capture());
+        let is_up = capture.is_some_and(|link| link.flags.get(&Flag::Up) == Some(&true));
+        is_up && self.firewall.source_filter().is_some()
+    }
+
     /// Returns the changes that converging to `desired` would make, without applying them.
     ///
     /// # Errors

@@ -57,13 +57,16 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 use weft_gossip::{PeerName, Psk, Timers};
 use weft_mac::MacAddr;
 
 /// The size of an Ethernet header (destination, source and EtherType), in bytes.
 const ETHERNET_HEADER: usize = 14;
+/// The number of idle peers whose MTU and lanes a starting router probes each second. The probes
+/// take ten times the packets of a handshake, and would delay those with the other peers.
+const PROBED_PER_SECOND: usize = 64;
 
 /// The initial configuration of the data plane.
 #[derive(Debug, Clone)]
@@ -318,7 +321,7 @@ impl Dataplane {
             Command::Address { peer, address } => self.set_address(peer, address),
             Command::UnusedAddresses { peer, addresses } => {
                 self.addresses.set_unused(peer, addresses);
-                self.readdress();
+                self.readdress(peer);
             }
             Command::Source { peer, source } => self.addresses.set_source(peer, source),
             Command::Handshake { to, bytes } => self.send_handshake(to, &bytes),
@@ -342,7 +345,13 @@ impl Dataplane {
 
     /// Applies `change` to a peer's paths, creating the session if necessary.
     fn change_paths(&mut self, peer: PeerName, change: impl FnOnce(&mut MeasuredPaths, &PeerAddresses)) {
-        let begin = || Session::new(peer, &self.config, self.batch.now);
+        let probes_from =
+            self.config.epoch + Duration::from_secs((self.sessions.len() / PROBED_PER_SECOND) as u64);
+        let begin = || {
+            let mut session = Session::new(peer, &self.config, self.batch.now);
+            session.paths.defer_probes(probes_from, self.batch.now);
+            session
+        };
         change(&mut self.sessions.entry(peer).or_insert_with(begin).paths, &self.addresses);
         self.batch.mark_changed(peer);
     }
@@ -377,20 +386,23 @@ impl Dataplane {
     fn follow_moved_peer(&mut self, data: &Data<'_>) {
         if self.sessions.get(&data.peer).is_some_and(|session| session.keys.is_newest(data.header)) {
             self.addresses.follow(data.peer, data.arrival.from);
-            self.readdress();
+            self.readdress(data.peer);
         }
     }
 
     fn set_address(&mut self, peer: PeerName, address: Option<SocketAddr>) {
         if self.addresses.configure(peer, address) {
-            self.readdress();
+            self.readdress(peer);
         }
     }
 
-    /// Recomputes the routes after a peer's address has changed. All sessions are updated, because any of them may use
-    /// that peer as a relay.
-    fn readdress(&mut self) {
+    /// Recomputes the routes to and through a peer whose address has changed.
+    fn readdress(&mut self, moved: PeerName) {
         for (peer, session) in &mut self.sessions {
+            let is_relayed = session.paths.iter().any(|known| known.path.relays().contains(&moved));
+            if *peer != moved && !is_relayed {
+                continue;
+            }
             if session.paths.readdress(&self.addresses, self.batch.now) {
                 self.batch.mark_changed(*peer);
             }
@@ -420,8 +432,9 @@ impl Dataplane {
     pub fn handle_too_large(&mut self, to: SocketAddr, length: usize, now: Instant) {
         let size = u16::try_from(length).unwrap_or(u16::MAX).saturating_add(udp_overhead(to));
         for (peer, session) in &mut self.sessions {
-            session.paths.handle_too_large(to, size, now);
-            self.timers.set(*peer, session.deadline());
+            if session.paths.handle_too_large(to, size, now) {
+                self.timers.set(*peer, session.deadline());
+            }
         }
     }
 

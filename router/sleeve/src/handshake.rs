@@ -47,6 +47,9 @@ pub(crate) const PROLOGUE: &[u8] = b"weft sleeve 3";
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 
+/// The most initiations at once, so that their responses fit into the control plane's queue.
+const BURST: usize = 32;
+
 /// This router's identity and handshake parameters.
 #[derive(Debug, Clone)]
 pub struct HandshakeConfig {
@@ -265,11 +268,14 @@ impl Handshakes {
         self.attempts.values().map(|attempt| attempt.next).min()
     }
 
-    /// Sends the initiations that are due.
+    /// Sends the initiations that have been due longest. Any others stay due.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = self.attempts.iter().filter(|(_, attempt)| now >= attempt.next);
-        let due: Vec<_> = due.map(|(peer, _)| *peer).collect();
-        due.into_iter().for_each(|peer| self.initiate(peer, now));
+        let mut due: Vec<_> = due.map(|(peer, attempt)| (attempt.next, *peer)).collect();
+        due.sort_unstable();
+        for (_, peer) in due.into_iter().take(BURST) {
+            self.initiate(peer, now);
+        }
     }
 
     fn initiate(&mut self, peer: PeerName, now: Instant) {

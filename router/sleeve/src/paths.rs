@@ -47,6 +47,8 @@ pub(crate) struct MeasuredPaths {
     used_at: Option<usize>,
     next_number: u8,
     lanes: Lanes,
+    /// Until when the first probes wait, unless there is traffic.
+    deferred_until: Option<Instant>,
     last_heartbeat: Option<LastHeartbeat>,
     /// Whether to report the next heartbeat ack on the path in use.
     ping_pending: bool,
@@ -69,10 +71,19 @@ impl MeasuredPaths {
             used_at: None,
             next_number: 0,
             lanes: Lanes::new(config.lanes, now),
+            deferred_until: None,
             last_heartbeat: None,
             ping_pending: false,
             link_traffic: Traffic::default(),
             share: None,
+        }
+    }
+
+    /// Postpones the first MTU and lane probes to this time, or to the first large frame.
+    pub(crate) fn defer_probes(&mut self, until: Instant, now: Instant) {
+        if now < until {
+            self.deferred_until = Some(until);
+            self.lanes.open_late();
         }
     }
 
@@ -92,6 +103,10 @@ impl MeasuredPaths {
         let bytes = transmit.lengths().iter().sum();
         let longest = transmit.lengths().iter().copied().max().unwrap_or(0);
         self.lanes.record_sent(batch.thread, bytes, longest);
+        if self.deferred_until.is_some() && transmit.lengths().len() > 1 {
+            self.deferred_until = None;
+            batch.mark_changed(self.peer);
+        }
         let Some(path) = self.in_use() else { return };
         let largest_packet = longest + usize::from(udp_overhead(transmit.to()));
         let needs_heartbeat = path.live.record_frame(batch.now);
@@ -154,7 +169,7 @@ impl MeasuredPaths {
     pub(crate) fn use_path(&mut self, path: Option<Path>, addresses: &PeerAddresses, now: Instant) {
         let changed = self.used() != path;
         self.arrange(path, addresses, now);
-        if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_settled()) {
+        if let Some(used) = self.in_use().filter(|used| changed && used.mtu.is_stale(now)) {
             used.search_mtu(now);
         }
     }
@@ -284,7 +299,9 @@ impl MeasuredPaths {
             self.ping_pending = false;
             batch.events.push_back(Event::Pong { peer: self.peer, round_trip });
         }
-        self.probe_lanes(heartbeat, keys, batch);
+        if self.deferred_until.is_none() {
+            self.probe_lanes(heartbeat, keys, batch);
+        }
     }
 
     fn handle_mtu_ack(&mut self, probe: MtuProbe, now: Instant) {
@@ -316,16 +333,23 @@ impl MeasuredPaths {
         }
     }
 
-    /// Handles `EMSGSIZE` for an IP packet of `size` bytes to the first hop `to`.
-    pub(crate) fn handle_too_large(&mut self, to: SocketAddr, size: u16, now: Instant) {
-        let has_first_hop =
-            |known: &&mut MeasuredPath| known.route.as_ref().is_some_and(|route| route.to == to);
-        self.all.iter_mut().filter(has_first_hop).for_each(|known| known.mtu.handle_too_large(size, now));
+    /// Handles `EMSGSIZE` for an IP packet of `size` bytes to the first hop `to`. Returns whether
+    /// any path has that hop.
+    pub(crate) fn handle_too_large(&mut self, to: SocketAddr, size: u16, now: Instant) -> bool {
+        let mut has_hop = false;
+        for known in &mut self.all {
+            if known.route.as_ref().is_some_and(|route| route.to == to) {
+                known.mtu.handle_too_large(size, now);
+                has_hop = true;
+            }
+        }
+        has_hop
     }
 
     /// When [`MeasuredPaths::timeout`] is due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.all.iter().map(MeasuredPath::deadline).min()
+        let may_probe = self.deferred_until.is_none();
+        self.all.iter().map(|known| known.deadline(may_probe)).chain(self.deferred_until).min()
     }
 
     /// Sends the heartbeats and probes that are due.
@@ -334,7 +358,18 @@ impl MeasuredPaths {
             // Test the alternatives now, so that their state is known by the time the path in use is declared down.
             self.ping_all(batch.now);
         }
-        self.all.iter_mut().for_each(|known| known.timeout(keys, batch));
+        if self.deferred_until.is_some_and(|until| until <= batch.now) {
+            self.deferred_until = None;
+            // The ack of this heartbeat starts the lane probes.
+            self.ping_all(batch.now);
+        }
+        for known in &mut self.all {
+            // The probes go first, so that the MTU is known when the first heartbeat ack arrives.
+            if self.deferred_until.is_none() {
+                known.probe_mtu(keys, batch);
+            }
+            known.send_heartbeat(keys, batch);
+        }
     }
 
     /// Reports the paths that have changed since they were last reported.

@@ -125,6 +125,11 @@ impl PathMtu {
         matches!(self.phase, Phase::Settled | Phase::Checking)
     }
 
+    /// Whether the search has converged, and its result is older than that of a busy path would be.
+    pub(crate) fn is_stale(&self, now: Instant) -> bool {
+        self.is_settled() && now >= self.checked + BUSY_CHECK
+    }
+
     /// Returns when [`PathMtu::timeout`] is next due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.next

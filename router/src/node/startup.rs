@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use weft_fastpath::UnderlayAddress;
 use weft_fastpath::vip::Nics;
 
+use weft_sleeve::dataplane::Command;
+
 use super::Node;
 use crate::containers::KernelFindings;
 
@@ -59,6 +61,21 @@ impl Node {
     /// Sets the host's NICs before [`Self::start`], so that VIPs left on them by the previous run are kept.
     pub fn handle_nics(&mut self, nics: Nics) {
         self.local.vips.set_nics(Some(nics), None);
+    }
+
+    /// Advances only the sleeve sessions, and returns the commands for the data plane.
+    pub(crate) fn resume_sleeve(&mut self, now: Instant) -> Vec<Command> {
+        self.peers.network.resume_sleeve(now)
+    }
+
+    /// Starts the next burst of handshakes for [`Self::resume_sleeve`].
+    pub(crate) fn start_handshakes(&mut self, now: Instant) {
+        self.peers.network.forwarding.handshakes.handle_timeout(now);
+    }
+
+    /// Returns the number of peers that wait for the first answer on a direct sleeve path.
+    pub(crate) fn peers_to_resume(&self) -> usize {
+        self.peers.network.forwarding.datapaths.count_untried()
     }
 
     /// Records that the kernel rules out fastpath for as long as this router runs.

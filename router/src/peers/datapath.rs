@@ -357,6 +357,12 @@ impl Datapaths {
         self.peers.get(&name)
     }
 
+    /// Returns the number of peers that wait for the first answer on a direct sleeve path.
+    pub(crate) fn count_untried(&self) -> usize {
+        let paths = self.peers.values().filter_map(|peer| peer.paths.as_ref());
+        paths.filter(|paths| paths.has_direct() && paths.is_untried()).count()
+    }
+
     /// Returns the local datapath configuration.
     #[must_use]
     pub fn config(&self) -> &DatapathConfig {

@@ -177,6 +177,24 @@ impl Network {
         std::mem::take(&mut self.cluster_changes)
     }
 
+    /// Advances only the sleeve sessions, and returns the commands for the data plane. All other
+    /// outputs and changes wait for the first reconcile pass.
+    pub(crate) fn resume_sleeve(&mut self, now: Instant) -> Vec<Command> {
+        self.cluster_changes = self.advance(now);
+        let mut commands = Vec::new();
+        for output in std::mem::take(&mut self.outputs) {
+            let Output::Data(command) = output else {
+                self.outputs.push_back(output);
+                continue;
+            };
+            if let Command::Use { peer, path: Some(_) } = command {
+                commands.push(Command::Endpoints { peer, macs: self.macs(peer).collect(), flooded: true });
+            }
+            commands.push(command);
+        }
+        commands
+    }
+
     /// Returns the next effect that [`Self::advance`] or [`Self::distribute`] has queued.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()

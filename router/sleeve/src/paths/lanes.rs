@@ -40,6 +40,8 @@ struct Lane {
     is_used: bool,
     /// The earliest time at which the thread can return to this lane without reordering frames.
     usable_from: Instant,
+    /// Whether the thread need not wait for that, because it has never had the chance to use it.
+    is_late: bool,
     probed_at: Instant,
     /// The bytes that the thread has sent since then, and the length of the longest datagram.
     sent: usize,
@@ -75,6 +77,7 @@ impl Lanes {
             unacked: MAX_UNACKED,
             is_used: false,
             usable_from: now,
+            is_late: false,
             probed_at: now,
             sent: 0,
             longest: 0,
@@ -82,10 +85,19 @@ impl Lanes {
         Self { all: vec![closed; threads.saturating_sub(1).into()], next_probes: now }
     }
 
+    /// Notes that frames may precede the first probes. Their threads then change lanes once without
+    /// a pause, or a flow that outlives a restart would share lane 0 for ever.
+    pub(super) fn open_late(&mut self) {
+        for lane in &mut self.all {
+            lane.is_late = true;
+        }
+    }
+
     /// Returns the lane on which a worker thread sends now: its own if usable, otherwise lane 0.
     pub(super) fn choose(&mut self, thread: u8, now: Instant) -> u8 {
         let Some(lane) = self.lane(thread) else { return 0 };
-        lane.is_used = lane.is_open() && (lane.is_used || now >= lane.usable_from);
+        lane.is_used = lane.is_open() && (lane.is_used || lane.is_late || now >= lane.usable_from);
+        lane.is_late &= !lane.is_used;
         lane.usable_from = now + PAUSE;
         if lane.is_used { thread } else { 0 }
     }

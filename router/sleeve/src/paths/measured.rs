@@ -98,23 +98,21 @@ impl MeasuredPath {
         Self { path, number, route: None, live, mtu, reported: PathState::Trying, reported_at: now }
     }
 
-    /// When [`MeasuredPath::timeout`] is due.
-    pub(crate) fn deadline(&self) -> Instant {
-        let mtu = self.mtu.deadline().filter(|_| self.may_search_mtu());
+    /// When the next heartbeat is due, or an MTU probe if the caller `may_probe`.
+    pub(crate) fn deadline(&self, may_probe: bool) -> Instant {
+        let mtu = self.mtu.deadline().filter(|_| may_probe && self.may_search_mtu());
         mtu.map_or(self.live.deadline(), |mtu| mtu.min(self.live.deadline()))
     }
 
-    /// Sends the probes and the heartbeat that are due. The probes go first, so that the MTU is known by the time the
-    /// first heartbeat ack arrives.
-    pub(crate) fn timeout(&mut self, keys: &mut Keys, batch: &mut Batch) {
-        self.probe_mtu(keys, batch);
+    /// Sends a heartbeat if one is due.
+    pub(crate) fn send_heartbeat(&mut self, keys: &mut Keys, batch: &mut Batch) {
         let Some(sequence) = self.live.timeout(batch.now) else { return };
         let Some(route) = &self.route else { return };
         batch.send_control(keys, route, 0, Control::Heartbeat(Heartbeat { path: self.number, sequence }), 0);
     }
 
     /// Sends the MTU probes that are due.
-    fn probe_mtu(&mut self, keys: &mut Keys, batch: &mut Batch) {
+    pub(crate) fn probe_mtu(&mut self, keys: &mut Keys, batch: &mut Batch) {
         let round =
             if self.may_search_mtu() { self.mtu.timeout(self.live.current_rtt(), batch.now) } else { None };
         let (Some(round), Some(route)) = (round, &self.route) else { return };

@@ -32,7 +32,7 @@ pub(crate) struct Forwarding {
     pub(super) site_links: SiteLinks,
     /// The last queue that this gateway built in the network, and when.
     pub(crate) congestion: Option<(Congestion, Instant)>,
-    handshakes: Handshakes,
+    pub(crate) handshakes: Handshakes,
     outputs: VecDeque<Output>,
 }
 

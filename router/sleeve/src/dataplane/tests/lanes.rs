@@ -2,10 +2,13 @@
 
 use crate::sim::{Fate, MILLI, Net, SECOND, frame, mac};
 use crate::{
-    dataplane::Outputs,
+    dataplane::{Command, Outputs},
+    keys::KeyLimits,
     packet::{Header, Kind},
+    path::PathState,
 };
 use std::{cell::Cell, rc::Rc, time::Duration};
+use weft_gossip::{PeerName, Psk};
 
 fn lane_of(datagram: &[u8]) -> u8 {
     if Kind::of(datagram) == Ok(Kind::Data) { Header::parse(datagram).unwrap().lane() } else { 0 }
@@ -114,4 +117,28 @@ fn lanes_that_work_are_not_probed_while_nothing_is_sent() {
     net.clear();
     net.run(SECOND * 60);
     assert!(!net.seen.is_empty() && net.seen.iter().all(|(_, _, datagram)| lane_of(datagram) == 0));
+}
+
+#[test]
+fn a_router_that_starts_among_many_peers_probes_a_path_later_or_for_a_large_frame() {
+    for has_traffic in [false, true] {
+        let mut net = Net::new(vec![Psk::derive("secret"); 2], KeyLimits::default());
+        net.nodes[0].data.config.lanes = 4;
+        for peer in (0..200).map(PeerName::from_u64) {
+            net.command(0, Command::Measure { peer, paths: Vec::new(), other_site: false });
+        }
+        net.connect_all();
+        net.run(SECOND);
+        assert!(sent(&net) < 3000, "{} bytes", sent(&net));
+        if has_traffic {
+            assert_eq!(stream(&mut net, 2, MILLI * 100), [Some(0); 10]);
+            net.capture(0, &frame(mac(0), mac(1), 1400, 1));
+            assert_eq!(stream(&mut net, 2, SECOND)[30..], [Some(2); 70]);
+        } else {
+            net.run(SECOND * 4);
+        }
+        let session = net.session(0, 1);
+        assert_eq!(session.lanes, 4);
+        assert!(matches!(session.paths[0].state, PathState::Up { mtu: 1500.., .. }));
+    }
 }
