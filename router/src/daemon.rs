@@ -29,7 +29,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
-use weft_api::{ApiError, Attachment, Response};
+use weft_api::{ApiError, Attachment, Request, Response};
 use weft_fastpath::{
     BridgeName, Component, ContainerLink, Fastpath, Listener, ProbeEvent, Prober, VipSockets,
 };
@@ -267,7 +267,7 @@ impl Daemon {
                 event = self.transport.next() => {
                     self.handle_batch(event, |this| this.transport.next().now_or_never(), Self::handle_transport_event);
                 }
-                Some(call) = self.calls.recv() => self.handle_calls(call),
+                Some(call) = self.calls.recv() => self.handle_calls(call, &reloader.source),
                 probe = self.prober.recv() => self.handle_batch(probe, |this| this.prober.try_recv(), Self::handle_probe),
                 () = self.lan.readable() => self.node.handle_address_claims(self.lan.read(), clock::now()),
                 groups = self.snooper.changed() => self.node.handle_groups(groups, clock::now()),
@@ -508,11 +508,20 @@ impl Daemon {
     }
 
     /// Handles `first` and all other queued API calls as a batch, so that they share one write of the state file.
-    fn handle_calls(&mut self, first: IncomingCall) {
+    fn handle_calls(&mut self, first: IncomingCall, source: &ConfigSource) {
         self.node.set_clock(clock::unix_time(), clock::now());
-        self.handle_call(first);
+        self.handle_request(first, source);
         for _ in 0..self.calls.len() {
             let Ok(call) = self.calls.try_recv() else { return };
+            self.handle_request(call, source);
+        }
+    }
+
+    /// Answers a request for the settings, which the node does not have, and passes on any other.
+    fn handle_request(&mut self, call: IncomingCall, source: &ConfigSource) {
+        if matches!(call.request, Request::Settings) {
+            let _ = call.reply.send(source.launch.clone().map(Response::Settings));
+        } else {
             self.handle_call(call);
         }
     }

@@ -23,6 +23,8 @@ pub enum Response {
     Report(Box<Report>),
     /// Status and counters.
     Metrics(Box<Metrics>),
+    /// How the router was launched.
+    Settings(crate::LaunchSettings),
     /// The results of all `weft doctor` checks.
     Doctor(Diagnosis),
     /// The pending kernel changes, in the order in which the router would apply them.

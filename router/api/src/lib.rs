@@ -50,6 +50,7 @@ mod policy;
 mod reach;
 mod report;
 mod request;
+mod settings;
 mod sibling;
 mod status;
 mod sys;
@@ -79,6 +80,7 @@ pub use policy::{DeniedConnection, PolicyStatus, PolicyUpdate, PolicyVerdict, Po
 pub use reach::{Endpoint, OutOfRotation, Pong};
 pub use report::{CallTimes, Counter, Metrics, Report};
 pub use request::{Attach, Request, attachment_id};
+pub use settings::LaunchSettings;
 pub use sibling::sibling_program;
 pub use status::{
     Attachment, AttachmentState, BadLink, Connection, ConnectionState, ContainerDrops, Datapath, DialError,

@@ -30,6 +30,9 @@ pub enum Request {
     /// Status and counters for `/metrics`; answered with `Response::Metrics`.
     #[serde(deserialize_with = "no_fields")]
     Metrics,
+    /// How the router was launched; answered with `Response::Settings`.
+    #[serde(deserialize_with = "no_fields")]
+    Settings,
     /// Add addresses to dial, and dial them now; answered with `Response::Done`.
     PeerAdd {
         /// `HOST`, `HOST:PORT`, `[IPV6]:PORT` or `quic://HOST[:PORT]`.

@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use tracing_subscriber::filter::Targets;
+use weft_api::ApiError;
 use weft_gossip::{Keyring, TransportKind};
 
 use super::{args::Launch, error::CliError, log, ports};
@@ -68,6 +69,10 @@ pub(super) fn run(
     let secret_file = arguments.secret_file.clone().filter(|path| path != Path::new(NONE));
     let files = invocation.config_path.iter().chain(&secret_file).cloned().collect();
     let exposed = secret_file.clone().filter(|path| is_world_readable(path));
+    let used_secret = secret.clone().filter(|_| arguments.secret_file.is_none());
+    let launch = invocation
+        .settings(used_secret)
+        .map_err(|error| ApiError::failed(format!("the router cannot describe its settings: {error:#}")));
     let (config, filter) = config(*arguments, socket, secret.clone())?;
     if config.secret.is_none() && std::env::var_os("WEAVE_PASSWORD").is_some_and(|value| !value.is_empty()) {
         return Err(CliError::Usage(super::hints::weave::PASSWORD_IGNORED.to_owned()));
@@ -84,7 +89,8 @@ pub(super) fn run(
     // A port in use ends only a first launch. By then, the router has dropped the capabilities to find its holder.
     let is_first = matches!(store::identity(&config.state_dir), Ok(None));
     let ports_in_use = if is_first { ports::in_use(&config) } else { Vec::new() };
-    let Err(error) = daemon::run(config, ConfigSource { files, secret_file, read: Box::new(read) }) else {
+    let Err(error) = daemon::run(config, ConfigSource { files, secret_file, launch, read: Box::new(read) })
+    else {
         return Ok(ExitCode::Done);
     };
     let is_port =

@@ -128,6 +128,7 @@ impl Context<'_> {
             Response::Report(_)
             | Response::Status(_)
             | Response::Metrics(_)
+            | Response::Settings(_)
             | Response::Doctor(_)
             | Response::Pong(_)
             | Response::Endpoints(_)

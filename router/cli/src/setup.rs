@@ -14,7 +14,6 @@ mod plan;
 mod podman;
 mod rollout;
 mod rotation;
-mod running;
 mod secrets;
 mod service;
 mod settings;
@@ -26,7 +25,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use weft_api::{Command, Finding, Remedy, Request};
+use weft_api::{Command, ErrorCode, Finding, Remedy, Request, Response};
 use weft_gossip::Keyring;
 use weft_router::config::{ConfigError, parse_keyring};
 use weft_router::daemon;
@@ -45,7 +44,7 @@ pub(super) use rotation::{retire, rotate};
 use secrets::Offer;
 use service::Service;
 pub(super) use service::listener;
-use settings::Settings;
+pub(super) use settings::Settings;
 use token::JoinToken;
 pub(super) use token::command::run as token;
 pub use token::fuzz_token;
@@ -148,19 +147,39 @@ impl Host {
 
     /// Returns the settings of the running router, however it was launched; or those of the config file.
     fn running(context: &Context<'_>) -> Result<Self, CliError> {
-        let Some(launched) = running::launched(&context.socket)? else {
-            return Self::read(context.config.as_deref());
+        let config = context.config.as_deref();
+        let launched = match context.client.call(&Request::Settings) {
+            Ok(Response::Settings(launched)) => launched,
+            Ok(_) => return Err(CliError::Unexpected),
+            Err(error) if error.code == ErrorCode::NoRouter => return Self::read(config),
+            Err(error) if error.code == ErrorCode::Usage => return Self::of_older_router(config),
+            Err(error) => return Err(error.into()),
         };
         let mut host = Self::read(Some(&launched.config))?;
-        host.flags = launched.settings.changes_to(&host.config);
+        host.flags = Settings(launched.overrides).changes_to(&host.config);
         if host.setting("secret-file").is_none() && host.flags.get("secret-file").is_none() {
-            host.secret = launched.secret;
+            host.secret = launched.secret.map(|secret| secret.0);
             if host.secret.is_none() && !peer::status(context)?.encryption {
                 host.flags.set("secret-file", NONE.to_owned());
             }
         }
         host.config =
             ConfigFile::parse(&host.text()?, Reader::Client).map_err(|(_, error)| anyhow!(error))?;
+        Ok(host)
+    }
+
+    /// Returns the settings of a router that cannot be asked for them. `weft init` and `weft join`
+    /// put them all into the config file; those of any other router would be a guess.
+    fn of_older_router(config: Option<&Path>) -> Result<Self, CliError> {
+        let host = Self::read(config)?;
+        if !host.is_configured() {
+            return Err(anyhow!(
+                "the router is too old to report its settings, and {} does not have them; \
+                 restart it with this version, or use the `weft` of its own",
+                host.path.display()
+            )
+            .into());
+        }
         Ok(host)
     }
 

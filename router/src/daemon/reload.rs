@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use weft_api::{Code, Problem};
+use weft_api::{ApiError, Code, LaunchSettings, Problem};
 use weft_gossip::{Keyring, TransportKind};
 
 use crate::config::{Config, ConfigError, parse_keyring};
@@ -31,6 +31,9 @@ pub struct ConfigSource {
     pub files: Vec<PathBuf>,
     /// The secret file among them.
     pub secret_file: Option<PathBuf>,
+    /// The answer to a client that asks for the settings. A router runs also with flags that no
+    /// config file can express, such as a path that is not UTF-8.
+    pub launch: Result<LaunchSettings, ApiError>,
     /// Reads the configuration again. If it fails, it must have changed nothing.
     pub read: Box<dyn FnMut() -> Result<Reloaded, ConfigError>>,
 }

@@ -80,6 +80,7 @@ impl Calls<'_> {
             Request::Report => Ok(self.request_counters(Document::Report)),
             Request::Metrics => Ok(self.request_counters(Document::Metrics)),
             Request::Health => Ok(self.request_counters(Document::Health)),
+            Request::Settings => reject("only the daemon knows how it was launched"),
             Request::Doctor => Ok(self.inspect(Inspection::Doctor(self.overview().doctor()))),
             Request::Plan => Ok(self.inspect(Inspection::Plan)),
             Request::Ping { peer, .. } => Ok(PassedOn(self.peers.ping(self.call, peer, self.now)?.into())),

@@ -176,6 +176,7 @@ pub(super) fn requests() -> Vec<Vec<u8>> {
         Request::Status,
         Request::Report,
         Request::Metrics,
+        Request::Settings,
         Request::Doctor,
         Request::Plan,
         Request::Hide,

@@ -355,3 +355,26 @@ fn a_port_in_use_names_its_process_and_for_weave_the_guide() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn a_router_reports_its_flags_and_variables_but_no_secret_from_a_file() -> Result<()> {
+    scenario(|fabric| {
+        let machine = &Machine::several(fabric, 1)?[0];
+        weft(machine, "secret generate >/root/secret", "", 0)?;
+        machine.run("ln -s $PWD/weft /root/weft", "")?.success("ln")?;
+        let launch = "WEFT_SECRET=$(cat secret) WEFT_PEERS= WEFT_MTU=1300 ./weft launch";
+        shell(machine, &format!("{launch} --secret-file secret --vni 9 >log 2>&1 &"))?;
+        let ask = r#"curl -fsS --unix-socket /run/weft/weft.sock --json '{"verb": "settings"}'"#;
+        let (answer, _) = deadline::until("the router answers", SOON, || {
+            shell(machine, &format!("{ask} http://weft/v1/call")).map(Some)
+        })?;
+        let expected = serde_json::json!({
+            "config": "/etc/weft/weft.toml",
+            "overrides": {"mtu": ["1300"], "secret-file": ["/root/secret"], "vni": ["9"]},
+            "secret": null,
+        });
+        let answer: serde_json::Value = serde_json::from_str(&answer)?;
+        ensure!(answer["done"]["body"] == expected, "{answer}");
+        stop_router(machine)
+    })
+}

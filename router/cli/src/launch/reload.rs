@@ -1,16 +1,18 @@
-//! Reads the settings again when the router gets SIGHUP.
+//! Reads the settings again when the router gets SIGHUP, and describes them to clients.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use weft_api::{LaunchSettings, Sensitive};
 use weft_router::daemon::Reloaded;
 use weft_router::store::io::protection;
 
 use crate::args::Command;
-use crate::config_file::{ConfigFile, Reader};
+use crate::config_file::{ConfigFile, DEFAULT_PATH, Reader};
 use crate::error::CliError;
 use crate::log::LogFilter;
+use crate::setup::Settings;
 
 /// The settings that a reload applies.
 pub(crate) const RELOADABLE: [&str; 3] = ["log", "peers", "secret-file"];
@@ -23,6 +25,16 @@ pub(crate) struct Invocation {
 }
 
 impl Invocation {
+    /// Returns what a client cannot read from the config file.
+    pub(super) fn settings(&self, secret: Option<String>) -> anyhow::Result<LaunchSettings> {
+        let config = self.config_path.as_deref().unwrap_or(Path::new(DEFAULT_PATH));
+        Ok(LaunchSettings {
+            config: std::path::absolute(config)?,
+            overrides: Settings::given(&self.arguments)?.0,
+            secret: secret.map(Sensitive),
+        })
+    }
+
     /// Validates all settings, and only then applies the log filter.
     pub(super) fn reload(&self, secret: Option<String>, log: &LogFilter) -> Result<Reloaded, CliError> {
         check_rereadable(self.config_path.as_deref())?;

@@ -17,26 +17,24 @@ const LISTS: [&str; 3] = ["peers", "trusted-subnets", "routed-subnets"];
 
 /// A set of settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Settings(BTreeMap<String, Vec<String>>);
+pub(crate) struct Settings(pub(crate) BTreeMap<String, Vec<String>>);
 
 impl Settings {
     /// Collects the settings that the user has given as flags or environment variables.
-    pub(super) fn given(arguments: &[OsString]) -> anyhow::Result<Self> {
+    pub(crate) fn given(arguments: &[OsString]) -> anyhow::Result<Self> {
         let mut given = Self::default();
-        given.take_from(
-            &crate::command().try_get_matches_from(arguments)?,
-            &[ValueSource::CommandLine, ValueSource::EnvVariable],
-        )?;
+        let command = crate::configured_command(&ConfigFile::default());
+        given.take_from(&command.try_get_matches_from(arguments)?)?;
         given.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
         Ok(given)
     }
 
-    /// Sets the values of a parsed command line that come from these sources.
-    pub(super) fn take_from(&mut self, matches: &ArgMatches, sources: &[ValueSource]) -> anyhow::Result<()> {
+    /// Sets the values of a parsed command line that are not defaults.
+    fn take_from(&mut self, matches: &ArgMatches) -> anyhow::Result<()> {
         let (_, matches) = matches.subcommand().context("the command is missing")?;
         for (key, arg) in config_file::keys() {
             let id = arg.get_id().as_str();
-            if matches.value_source(id).is_none_or(|source| !sources.contains(&source)) {
+            if matches.value_source(id).is_none_or(|source| source == ValueSource::DefaultValue) {
                 continue;
             }
             if matches!(arg.get_action(), ArgAction::SetTrue) {
@@ -54,7 +52,7 @@ impl Settings {
     }
 
     /// Makes the paths absolute that are relative to `directory`.
-    pub(super) fn resolve_paths(&mut self, directory: &Path) {
+    fn resolve_paths(&mut self, directory: &Path) {
         let paths = self.0.iter_mut().filter(|(key, _)| PATHS.contains(&key.as_str()));
         for path in paths.flat_map(|(_, words)| words).filter(|word| *word != super::NONE) {
             *path = directory.join(&path).display().to_string();
