@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_api::{ApiError, ContainerLabels, Response};
+use weft_api::{ApiError, ContainerLabels, Installation, Response};
 use weft_fastpath::nat::{HostPort, Nat, NatTarget};
 use weft_fastpath::vip::DesiredVips;
 use weft_fastpath::{
@@ -332,6 +332,7 @@ impl Containers {
             masquerade6,
             nat: self.nat(),
             is_hidden: self.is_hidden(),
+            has_kube_proxy: matches!(settings.host.installation, Installation::DaemonSet { .. }),
             proxied,
             subnets,
             vips,

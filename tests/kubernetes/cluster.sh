@@ -230,9 +230,11 @@ machine() { # NODE: its namespaces and its link to the switch
   ip -n "$net" route add prohibit 169.254.169.254
   ip -n "$net" address add "$IPV6:1${1#node}/64" dev eth0 nodad
   ip -n "$net" route add default via $IPV6:1
-  # kubeadm demands forwarding, but not br_netfilter. These sysctls stand in for a module that is not loaded.
-  nsenter --net="/run/netns/$net" sysctl -eqw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 \
+  # A namespace inherits this machine's forwarding, and its br_netfilter. A new host has neither.
+  nsenter --net="/run/netns/$net" sysctl -eqw net.ipv4.ip_forward=0 \
     net.bridge.bridge-nf-call-{ip,ip6}tables=0
+  # docs/kubernetes.md asks for this one.
+  [ -z "$DUAL_STACK" ] || nsenter --net="/run/netns/$net" sysctl -qw net.ipv6.conf.all.forwarding=1
   boot "$1"
   [ ! -e /sys/fs/cgroup/cgroup.controllers ] || sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control
   for group in $(cgroups); do

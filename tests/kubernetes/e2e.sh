@@ -91,6 +91,10 @@ basics() {
   fi
   [ "$mode" != native ] || holds "packets between nodes travel without a tunnel" soon all_on native
   holds "a service without pods refuses at once" soon refused
+  holds "a node without ip_forward forwards a node port to another node, but nothing else" \
+    forwards_only_services
+  [ "$mode" != dual ] ||
+    holds "a node without IPv6 forwarding reports an error with its fix" without_ipv6_forwarding
   holds "weft doctor finds nothing on any node" soon doctors
   holds "weft connectivity-test finds nothing wrong" own_test
   holds "network policies hold, also through services" policies

@@ -60,6 +60,8 @@ pub struct HostRules {
     pub subnets: SubnetRoutes,
     /// Whether the host refuses new connections from the bridge, because it is not exposed.
     pub is_hidden: bool,
+    /// Whether the host is a Kubernetes node, whose services may lead from one NIC to another.
+    pub has_kube_proxy: bool,
     /// The ports at which `docker-proxy` listens. They stay open on a hidden host.
     pub proxied: Vec<HostPort>,
     /// The rate limits for local ports. Also enables the rules that stop containers from using the MAC address of a

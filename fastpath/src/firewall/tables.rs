@@ -118,7 +118,8 @@ pub fn permits_tables<'a>(
 /// Returns the tables that depend on the [`HostRouting`]: the forwarding filter, and the subnet routes.
 pub fn routing_tables<'a>(bridge: &'a BridgeName, rules: &'a HostRules) -> [OwnTable<'a>; 2] {
     let HostRules { subnets, vips, nat, .. } = rules;
-    let filter: Planner<'a> = Box::new(|found, host| forwarding::plan(subnets, host, bridge, found));
+    let filter: Planner<'a> =
+        Box::new(|found, host| forwarding::plan(subnets, rules.has_kube_proxy, host, bridge, found));
     let routes: Planner<'a> =
         Box::new(|found, host| SubnetRules { subnets, vips, ports: &nat.reserved, host, bridge }.plan(found));
     [(forwarding::table_id(bridge), filter), (subnets::rules::table_id(bridge), routes)].map(|(id, plan)| {

@@ -23,11 +23,13 @@ pub(crate) struct Setting {
     condition: &'static str,
     /// Whether the router corrects an unacceptable value itself, instead of only reporting it.
     pub(crate) is_managed: bool,
+    /// Whether an unacceptable value is an error, although the router only reports it.
+    is_required: bool,
 }
 
 impl Setting {
     fn managed(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
-        Self { path: path.into(), good, harm, condition: "", is_managed: true }
+        Self { path: path.into(), good, harm, condition: "", is_managed: true, is_required: false }
     }
 
     fn reported(path: impl Into<String>, good: &'static [i32], harm: &'static str) -> Self {
@@ -43,7 +45,7 @@ impl Setting {
     /// Returns the problem to report when the sysctl has the unacceptable `value`.
     pub(crate) fn problem(&self, value: i32) -> Problem {
         let name = self.name();
-        let severity = if self.is_managed { Severity::Error } else { Severity::Warning };
+        let severity = if self.is_managed || self.is_required { Severity::Error } else { Severity::Warning };
         let mut remedy = remedy(&name, self.good[0]);
         remedy.text.insert_str(0, self.condition);
         Problem {
@@ -128,13 +130,6 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         Setting { is_managed, ..Setting::reported(nic.path(), &[1], harm) }
     };
     if needs.forwards {
-        if matches!(needs.host.installation, Installation::DaemonSet { .. }) {
-            settings.push(Setting::reported(
-                "net/ipv4/ip_forward",
-                &[1],
-                "kube-proxy cannot forward to other nodes",
-            ));
-        }
         let harm = "IP forwarding is off, so containers cannot reach external networks";
         settings.push(Setting::managed(format!("net/ipv4/conf/{}/forwarding", needs.bridge), &[1], harm));
         settings.extend(nics.outward.iter().map(|nic| of_nic(nic, false, harm)));
@@ -153,11 +148,19 @@ fn forwarding(needs: &Needs, nics: &Nics) -> Vec<Setting> {
         settings.extend(needs.forwarding6.iter().map(|nic| of_nic(nic, true, "IPv6 VIPs forward nothing")));
     }
     if needs.forwards6 {
-        let harm = "without IPv6 forwarding, containers cannot reach external IPv6 networks";
+        let is_required = matches!(needs.host.installation, Installation::DaemonSet { .. });
+        let harm = if is_required {
+            "without IPv6 forwarding, pods cannot reach IPv6 services or external IPv6 networks"
+        } else {
+            "without IPv6 forwarding, containers cannot reach external IPv6 networks"
+        };
         let condition =
             "if this host relies on router advertisements, first set accept_ra=2 on that interface; then ";
-        settings
-            .push(Setting { condition, ..Setting::reported("net/ipv6/conf/all/forwarding", &[1, 2], harm) });
+        settings.push(Setting {
+            condition,
+            is_required,
+            ..Setting::reported("net/ipv6/conf/all/forwarding", &[1, 2], harm)
+        });
     }
     settings
 }

@@ -8,6 +8,7 @@
 //!   chain forward {
 //!     oifgroup <ours> accept                                     see `vxlan::filter::inbound`
 //!     iifgroup <ours> accept
+//!     ct status dnat accept                                      only on a Kubernetes node
 //!     meta mark <here> accept                                    between two subnets of this host
 //!     iifname @opened-4 counter drop
 //!   }
@@ -17,7 +18,7 @@
 //!
 //! When Docker or an administrator sets `ip_forward`, the restriction ends.
 
-use weft_nftables::builder::{IpVersion, accept, is_message, is_reply, suppress};
+use weft_nftables::builder::{IpVersion, accept, is_dnat, is_message, is_reply, suppress};
 use weft_nftables::field::{IIFNAME, OIFNAME};
 use weft_nftables::protocol::{ICMP, ICMPV6};
 use weft_nftables::{Family, Meta, Table, TableChange, TableId};
@@ -64,16 +65,17 @@ pub(crate) fn table_id(bridge: &BridgeName) -> TableId {
 /// Returns the changes that bring the table in the kernel (`found`) to the desired state.
 pub(crate) fn plan(
     subnets: &SubnetRoutes,
+    has_kube_proxy: bool,
     host: &HostRouting,
     bridge: &BridgeName,
     found: Option<&Table>,
 ) -> Vec<TableChange> {
-    let wanted = (!host.opened.is_empty()).then(|| table(subnets, host, bridge));
+    let wanted = (!host.opened.is_empty()).then(|| table(subnets, has_kube_proxy, host, bridge));
     let summary = format!("{} interfaces", host.opened.len());
     Table::plan(wanted.as_ref().map(|table| (table, summary.as_str())), found, WHAT)
 }
 
-fn table(subnets: &SubnetRoutes, host: &HostRouting, bridge: &BridgeName) -> Table {
+fn table(subnets: &SubnetRoutes, has_kube_proxy: bool, host: &HostRouting, bridge: &BridgeName) -> Table {
     let mut table = Table::default();
     let mut output = Vec::new();
     let mut forward = vec![
@@ -82,6 +84,10 @@ fn table(subnets: &SubnetRoutes, host: &HostRouting, bridge: &BridgeName) -> Tab
     ];
     for (name, is_bridged) in bridged_frames(host) {
         forward.push(accept("bridged", [is_bridged, OIFNAME.is(name)].concat()));
+    }
+    if has_kube_proxy {
+        // A node port may lead to a pod on another node's host network.
+        forward.push(accept("Kubernetes service", is_dnat()));
     }
     if !subnets.own.is_empty() {
         forward.push(accept("between subnets of this host", is_mark(mark(bridge, HERE))));

@@ -40,6 +40,34 @@ node_without_pods() {
     soon resolves node3 && within 5 on outside curl -fsS -m 2 http://172.31.7.13:30080/hostname && kubectl taint node node3 nobody-
 }
 
+forwards_only_services() { # node3, from its NIC back to its NIC
+  local routed
+  [ "$(on node3 sysctl -n net.ipv4.ip_forward)" = 0 ] && apply <<'YAML' || return 1
+{apiVersion: v1, kind: Pod, metadata: {name: host, labels: {name: host}},
+ spec: {nodeName: node2, hostNetwork: true, terminationGracePeriodSeconds: 0,
+  containers: [{name: server, image: "local/tools:1", args: ["8090"]}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: host},
+ spec: {type: NodePort, selector: {name: host}, ports: [{port: 8090, nodePort: 30090}]}}
+YAML
+  soon on outside curl -fsS -m 2 http://172.31.7.13:30090/hostname &&
+    on outside ip route add 172.31.7.12 via 172.31.7.13 || return 1
+  on outside ping -c 1 -W 1 172.31.7.12
+  routed=$?
+  on outside ip route delete 172.31.7.12 && kubectl delete pod,service host && [ $routed != 0 ]
+}
+
+sysctl_remedy() { # NODE: prints the command that its error about a sysctl names
+  weft "$1" status -o json >"$K/now/status"
+  jq -er '.problems[] | select(.code == "sysctl" and .severity == "error") |
+    .remedy.commands[0].argv | @sh' "$K/now/status"
+}
+
+without_ipv6_forwarding() {
+  on node3 sysctl -w net.ipv6.conf.all.forwarding=0 && soon sysctl_remedy node3 &&
+    on node3 sh -c "$(sysctl_remedy node3)" && soon weft node3 doctor
+}
+
 is_recorded() { # WORD: sends it over node1's link in plaintext
   on node1 bash -c "echo $1 >/dev/udp/172.31.7.12/9" && grep -aq "$1" "$K/now/wire"
 }
