@@ -8,6 +8,8 @@
 #                        idle. The guest's apparent speed does not depend on this machine's speed or load.
 #   CLOCK=real           Two CPUs and the real clock.
 #   TAP=NAME             Adds a NIC that is backed by this tap device; by default there is none.
+#   MODULES=             Loads these modules first. By default br_netfilter, as on a host with
+#                        Docker, and tun and loop, which load on demand only with udev.
 #   HARDENED=1           Enables mitigations and memory zeroing as on real hosts, which is slower.
 #   LIMIT=3600           After this many real seconds, the machine is stopped.
 set -euo pipefail
@@ -43,6 +45,7 @@ modprobe --dirname "$kernel" --set-version "$(ls "$kernel/lib/modules")" --show-
 echo "$kernel/lib/modules" >"$work/tree/modules/dir"
 {
   for name in PATH HOME "${!WEFT_@}" "${!RUST_@}"; do printf 'export %s=%q\n' "$name" "${!name}"; done
+  for module in ${MODULES-br_netfilter tun loop}; do echo "/sbin/modprobe $module || exit 125"; done
   echo "cd ${PWD@Q} && ${*@Q}"
 } >"$work/tree/command"
 (cd "$work/tree" && find . | busybox cpio -o -H newc 2>/dev/null) >"$work/initrd"

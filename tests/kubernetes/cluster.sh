@@ -3,7 +3,7 @@
 #
 #   cluster.sh up [NODE...]          the control plane on node1, and these nodes (node1 node2 node3)
 #   cluster.sh start NODE [FLAG...]  one more machine (node1 to node9), with these flags for its kubelet
-#   cluster.sh emulate NODE          one more, on Debian 12's kernel in a virtual machine, with kube-proxy in IPVS mode. `in` cannot reach it
+#   cluster.sh emulate NODE          one more, on Debian 13's kernel in a virtual machine, with kube-proxy in IPVS mode. `in` cannot reach it
 #   cluster.sh load IMAGE.tar        puts an image on every node, also on later ones
 #   cluster.sh kubectl ...           and likewise: helm
 #   cluster.sh in NODE COMMAND...    a command on a node; `outside` is a machine beside the cluster
@@ -261,15 +261,18 @@ start() { # NODE [FLAG...]: runtime, images, kubelet, kube-proxy
 }
 
 emulate() { # NODE
-  "$here/../kernels/fetch.sh" 12 >/dev/null
+  "$here/../kernels/fetch.sh" "${DEBIAN:-13}" >/dev/null
   ip -n k8s-outside tuntap add "$1" mode tap
   ip -n k8s-outside link set "$1" master switch up
-  spawn outside "$1" env CLOCK=real "TAP=$1" LIMIT=10800 "$here/../kernels/run.sh" 12 "$here/cluster.sh" guest "$1"
+  spawn outside "$1" env CLOCK=real "TAP=$1" LIMIT=10800 MODULES= \
+    "$here/../kernels/run.sh" "${DEBIAN:-13}" "$here/cluster.sh" guest "$1"
   SLOW=5 wait_for "$1" kubectl get node "$1"
 }
 
 guest() { # NODE: runs in the virtual machine. Its NIC is connected to the switch, and the node starts as on a real machine
-  modprobe --all virtio_net ip_vs ip_vs_rr dummy
+  modprobe virtio_net # as udev would
+  [ ! -e /sys/module/br_netfilter ] || fail "br_netfilter is already loaded"
+  [ -e /sys/fs/cgroup/cgroup.controllers ] || fail "the machine lacks cgroup v2"
   mount -t tmpfs tmpfs "$S/nodes" # the root is an overlay there
   ip netns add k8s-outside
   ip -n k8s-outside link add switch up type bridge

@@ -9,6 +9,7 @@
 #   REPLACED=60       this many machines are replaced, in place of 3
 #   BEFORE=weft.tar   downgrades to this earlier image, which needs a tag of its own and its manifest in weft.yaml, and upgrades again
 #   CASES=Cyclonus/^1 in the mode upstream, only the cases that match this pattern of `go test -run`
+#   DEBIAN=12         in the mode ipvs, the kernel of this release, in place of 13
 #   WEFT_TIMED=1      enforces wall-clock limits; otherwise times are only printed
 #
 # To add a check, write a function in a file of checks/, and name it with `holds` in a list below.
