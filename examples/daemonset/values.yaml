@@ -46,8 +46,9 @@ updateStrategy:
 # The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see docs/scalability.md.
 resources:
   weft:
-    requests: {cpu: 100m, memory: 96Mi}
-    limits: {memory: 512Mi}
+    # On a busy node, the CPU request bounds encrypted throughput. A kill at a memory limit would
+    # cut off all pods.
+    requests: {cpu: 250m, memory: 96Mi}
   kube:
     requests: {cpu: 20m, memory: 32Mi}
     limits: {memory: 192Mi}

@@ -140,9 +140,10 @@ spec:
               drop: [ALL]
               # NET_ADMIN: links, addresses and nftables. NET_RAW: capturing and injecting frames.
               add: [NET_ADMIN, NET_RAW]
+          # The router encrypts the traffic of all pods, so on a busy node this request bounds their
+          # throughput. It has no memory limit, because a kill would cut all of them off.
           resources:
-            requests: {cpu: 100m, memory: 96Mi}
-            limits: {memory: 512Mi}
+            requests: {cpu: 250m, memory: 96Mi}
           # An HTTP probe could reach the router of the node's other pod.
           readinessProbe:
             exec: {command: [/usr/local/bin/weft-kube, ready]}

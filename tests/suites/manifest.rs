@@ -91,6 +91,15 @@ fn no_container_has_more_privileges_than_its_work_takes() -> Result<()> {
 }
 
 #[test]
+fn the_router_requests_cpu_for_the_data_plane_and_has_no_limit() -> Result<()> {
+    let (_, containers) = pod("weft.yaml")?;
+    let router = containers.iter().find(|container| container["name"] == "weft").context("no router")?;
+    let resources = &router["resources"];
+    ensure!(resources["requests"]["cpu"] == "250m" && resources["limits"].is_null(), "{resources}");
+    Ok(())
+}
+
+#[test]
 fn the_uninstaller_takes_the_place_of_the_routers() -> Result<()> {
     let [routers, uninstaller] = ["weft.yaml", "uninstall.yaml"].map(|file| documents(&text(file)?));
     let (routers, uninstaller) = (routers?, uninstaller?);
