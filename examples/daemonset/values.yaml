@@ -42,7 +42,7 @@ updateStrategy:
   type: RollingUpdate
   rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
 
-# Per container: the router, weft-kube (which caches every pod of the cluster), and the CNI plugin installer.
+# Per container: the router, weft-kube (which may cache every pod), and the CNI plugin installer.
 # The memory requests suit 300 nodes of 100 pods, and the limits 1,000 nodes: see docs/scalability.md.
 resources:
   weft:

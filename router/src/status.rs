@@ -163,6 +163,7 @@ impl Overview<'_> {
                 owners: Vec::new(),
                 free: 0,
                 unowned: 0,
+                reserved: 0,
                 duplicates: self.containers.duplicates().all(),
             };
         };
@@ -187,6 +188,7 @@ impl Overview<'_> {
             owners,
             free: status.free,
             unowned: status.unowned,
+            reserved: ipam.reserved(),
             duplicates: self.containers.duplicates().all(),
         }
     }

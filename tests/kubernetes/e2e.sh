@@ -97,6 +97,8 @@ basics() {
   [ "$mode" != dual ] ||
     holds "a node without IPv6 forwarding reports an error with its fix" without_ipv6_forwarding
   holds "weft doctor finds nothing on any node" soon doctors
+  holds "no node watches all pods, until the oldest does for a static IP" pod_watches
+  holds "a pod that comes with the first policy sends no forbidden packet" first_policy
   holds "weft connectivity-test finds nothing wrong" own_test
   holds "network policies hold, also through services" policies
   holds "a policy admits a pod of another node in its postStart hook, and the API server by its node's address" webhook

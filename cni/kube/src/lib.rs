@@ -25,5 +25,6 @@ pub mod other_network;
 pub mod pods;
 pub mod policies;
 pub mod range;
+pub mod scope;
 pub mod services;
 pub mod trial;

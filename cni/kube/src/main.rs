@@ -38,6 +38,7 @@ use weft_kube::cluster::{Affiliation, Rules, Step};
 use weft_kube::controller::{Action, Controller};
 use weft_kube::node::{Nodes, Settings};
 use weft_kube::other_network::LocalPods;
+use weft_kube::scope::reservation_keeper;
 use weft_kube::services::{Assigner, Pool};
 
 use io::api_server::ApiServer;
@@ -193,6 +194,7 @@ async fn run(args: Args) -> Result<()> {
                 prepare(&node, &settings, &range, &mut cluster).await?;
             }
             let is_ours = watch::Sender::new(false);
+            let keeps_reservations = watch::Sender::new(false);
             let controller =
                 Controller::new(node.clone(), settings.clone(), files.settings()?, files.members()?);
             let router = Router::new(pod.as_ref().map_or(args.socket.clone(), PodDirectory::router_socket));
@@ -204,6 +206,7 @@ async fn run(args: Args) -> Result<()> {
                 router.clone(),
                 pod,
                 is_ours.subscribe(),
+                keeps_reservations.subscribe(),
                 pods,
             );
             let range_checks = range.clone().serve(router.clone(), is_ours.subscribe());
@@ -221,6 +224,7 @@ async fn run(args: Args) -> Result<()> {
                 range,
                 other_network,
                 is_ours,
+                keeps_reservations,
                 error_log: ErrorLog::default(),
             };
             tokio::select! {
@@ -291,6 +295,8 @@ struct Shell {
     other_network: OtherNetwork,
     /// Whether the router is known to be in the cluster of the nodes.
     is_ours: watch::Sender<bool>,
+    /// Whether there are static IPs, and this is the node that expires them.
+    keeps_reservations: watch::Sender<bool>,
     error_log: ErrorLog,
 }
 
@@ -326,6 +332,10 @@ impl Shell {
         let is_ours = affiliation == Affiliation::Ours;
         self.is_ours.send_if_modified(|before| std::mem::replace(before, is_ours) != is_ours);
         let is_reachable = |name: &str| status.peers.iter().any(|peer| peer.reachable && peer.name == name);
+        let is_running = |name: &str| name == status.peer.name || is_reachable(name);
+        self.keeps_reservations.send_replace(
+            status.ipam.reserved > 0 && reservation_keeper(nodes, is_running) == Some(&self.node),
+        );
         let mut problems = Vec::from_iter(self.settings.shared_address(&self.node, nodes, is_reachable));
         if affiliation == Affiliation::Other && step.is_none() {
             problems.extend(self.cluster.problem(&status));

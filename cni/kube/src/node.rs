@@ -28,6 +28,8 @@ pub struct Node {
     pub gateway: bool,
     /// What the node's condition `NetworkUnavailable` says.
     pub network: Network,
+    /// When the Node object was created, as Unix time in seconds.
+    pub created: i64,
 }
 
 /// The condition `NetworkUnavailable` of a node.

@@ -52,7 +52,8 @@ struct PodIp {
     ip: String,
 }
 
-/// What `weft-kube` keeps of a pod, besides its name. Every node has one for each pod of the cluster, so it is small.
+/// What `weft-kube` keeps of a pod, besides its name. Every node may have one for each pod of the
+/// cluster, so it is small.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CachedPod {
     /// The pod's labels.

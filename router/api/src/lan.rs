@@ -103,8 +103,11 @@ pub struct ServiceAddress {
 pub struct PodAddresses {
     /// The cluster's id. Other Kubernetes clusters on the same overlay may use the same pod names.
     pub cluster: String,
-    /// All pods of the cluster that have a static IP, keyed by `NAMESPACE/NAME`.
+    /// The pods that have a static IP, keyed by `NAMESPACE/NAME`.
     pub fixed: BTreeMap<String, FixedAddress>,
+    /// Whether `fixed` has only the pods of this node, so that it shows no reservation as unused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_local: bool,
     /// The egress VIPs.
     pub egress: Vec<PodEgress>,
     /// The invalid annotations.

@@ -317,6 +317,9 @@ pub struct Ipam {
     /// The number of addresses that no known peer owns, so that they cannot be allocated.
     #[serde(default)]
     pub unowned: u64,
+    /// The number of addresses in the whole range that are reserved as static IPs of pods.
+    #[serde(default)]
+    pub reserved: usize,
     /// The duplicate addresses that this host has won or lost: the current ones, then the latest that have ended.
     #[serde(default)]
     pub duplicates: Vec<Duplicate>,

@@ -277,6 +277,11 @@ impl Allocator {
         self.due = now;
     }
 
+    /// The number of reserved addresses.
+    pub fn reserved(&self) -> usize {
+        self.pool.reserved.len()
+    }
+
     /// Releases one address of an ID, or all its addresses if `address` is `None`. An unknown ID is ignored.
     pub fn release(&mut self, id: &str, address: Option<Ipv4Addr>, now: Instant) {
         let held = self.pool.leases.of(id).filter(|held| address.is_none_or(|address| address == *held));

@@ -78,6 +78,9 @@ impl Reservations {
         let used: BTreeSet<&String> = pods.fixed.values().map(|fixed| &fixed.name).collect();
         self.waits.retain(|name, _| used.contains(name));
         let before = std::mem::take(&mut self.unused);
+        if pods.only_local {
+            return;
+        }
         for (address, Reservation { cluster, name }) in &self.all {
             if *cluster != self.cluster || used.contains(name) {
                 continue;

@@ -106,6 +106,21 @@ YAML
   kubectl delete statefulset db
 }
 
+all_pods_are_watched_by() { # NODE...: by these, and no others
+  local node log found=()
+  for node in $(nodes); do
+    log=$(ours logs "$(router "$node")" -c kube) || return 1
+    [[ $log != *"watching the pods of all nodes"* ]] || found+=("$node")
+  done
+  [ "${found[*]}" = "$*" ]
+}
+
+pod_watches() { # in a cluster that has had no policy
+  all_pods_are_watched_by "" &&
+    web_pod fixed fixed node2 'annotations: {weft.dev/fixed-address: "true"}' && ready pod/fixed &&
+    soon all_pods_are_watched_by node1 && kubectl delete pod fixed
+}
+
 annotated_pod() { # its replacement has another name and node, and starts while the old pod still runs
   local fixed='annotations: {weft.dev/fixed-address: cache}' before
   web_pod first cache node2 "$fixed" && ready pod/first && before=$(address first) && web_pod second cache node3 "$fixed" &&

@@ -182,6 +182,12 @@ may_list() { # VERBS: what weft-kube may do with network policies
     {\"op\": \"replace\", \"path\": \"/rules/1/verbs\", \"value\": $1}]"
 }
 
+first_policy() { # node2 has to list all pods before it can enforce it
+  listen && senders first NetworkPolicy node2 | kubectl create -f - && soon has_ended first &&
+    no_client_was_heard && soon all_pods_are_watched_by node1 node2 node3 &&
+    kubectl delete namespace first --wait=false
+}
+
 unheard_policy() {
   listen && deafen node2 || return 1
   senders unheard NetworkPolicy node2 | kubectl create -f - && soon has_waited unheard

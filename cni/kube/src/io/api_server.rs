@@ -91,6 +91,7 @@ fn node(object: &NodeObject) -> Node {
         external: address("ExternalIP"),
         peer: object.annotations().get(PEER_ANNOTATION).cloned(),
         network: status.conditions.iter().find_map(Condition::network).unwrap_or_default(),
+        created: object.creation_timestamp().map(|time| time.0.as_second()).unwrap_or_default(),
         ..Node::labelled(|name| object.labels().get(name).map(String::as_str))
     }
 }

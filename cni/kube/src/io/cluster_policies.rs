@@ -34,7 +34,7 @@ pub(super) async fn list(client: Client) -> kube::Result<Vec<PolicyObject>> {
 pub(super) fn events(client: Client) -> Events<PolicyObject> {
     let versions = stream::repeat(client).then(|client| find(client, ListParams::default().limit(1)));
     let events = versions.flat_map(|served| match served {
-        Ok(Some((api, _))) => until_error(watch(api)),
+        Ok(Some((api, _))) => until_error(watch(api, None)),
         Ok(None) => {
             let pause = tokio::time::sleep(INTERVAL).into_stream().filter_map(|()| ready(None));
             stream::iter([Ok(Event::Init), Ok(Event::InitDone)]).chain(pause).boxed()

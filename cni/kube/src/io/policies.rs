@@ -2,6 +2,9 @@
 //!
 //! A push is up to two requests: the fixed and egress addresses of pods, then an update of the policies
 //! ([`weft_kube::policies`]) with the pods that may start ([`weft_kube::confirmation`]).
+//!
+//! The first policy starts a list of all pods ([`weft_kube::scope`]). Nothing is pushed until that
+//! is complete: new pods wait, and no policy is enforced without the peers that it admits.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,6 +28,7 @@ use weft_kube::node::PEER_ANNOTATION;
 use weft_kube::other_network::LocalPods;
 use weft_kube::pods::CachedPod;
 use weft_kube::policies::{CachedNode, Cluster, Updates};
+use weft_kube::scope::{Demand, Scope};
 use weft_policy::{Kind, Object, labels};
 
 use super::api_server::{self, NodeObject, with_timeout};
@@ -33,7 +37,7 @@ use super::error_log::ErrorLog;
 use super::pod_directory::PodDirectory;
 use super::pod_object::PodObject;
 use super::router::{Router, Source};
-use super::watch_cache::{REPORT_INTERVAL, WatchCache};
+use super::watch_cache::{self, REPORT_INTERVAL, WatchCache};
 
 /// Changes within this time are coalesced into one push.
 const DEBOUNCE: Duration = Duration::from_millis(20);
@@ -47,10 +51,17 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const RESERVATION_INTERVAL: Duration = Duration::from_secs(50);
 
 type NamespaceObject = ApiObject<IgnoredAny, IgnoredAny>;
+type PodCache = WatchCache<PodObject, Option<Box<CachedPod>>>;
 
 /// The watch caches of all resource kinds that policies depend on.
 struct Caches {
-    pods: WatchCache<PodObject, Option<Box<CachedPod>>>,
+    client: Client,
+    /// The name of our node.
+    node: String,
+    demand: Demand,
+    /// The scope of `pods`.
+    scope: Scope,
+    pods: PodCache,
     namespaces: WatchCache<NamespaceObject, Namespace>,
     nodes: WatchCache<NodeObject, CachedNode>,
     policies: WatchCache<PolicyObject, Object>,
@@ -65,6 +76,7 @@ pub(crate) async fn serve(
     router: Router,
     pod: Option<PodDirectory>,
     mut is_ours: watch::Receiver<bool>,
+    keeps_reservations: watch::Receiver<bool>,
     pods_here: watch::Sender<LocalPods>,
 ) -> Infallible {
     let mut known = Caches::watch(&client, node);
@@ -73,6 +85,7 @@ pub(crate) async fn serve(
     let mut pusher = Pusher::new(router);
     let mut report_at = Instant::now();
     loop {
+        known.update_scope(*keeps_reservations.borrow(), &mut pusher.updates);
         tokio::select! {
             changed = known.changed(&mut pusher.updates) => match changed {
                 Ok(true) => pusher.push_within(DEBOUNCE),
@@ -103,7 +116,7 @@ pub(crate) async fn serve(
                     let client = client.clone();
                     reads.spawn(async move { (namespace.clone(), read_snapshot(client, &namespace).await) });
                 }
-                pusher.push(&cluster, confirmations.confirmed()).await;
+                pusher.push(&cluster, known.scope, confirmations.confirmed()).await;
             }
         }
     }
@@ -130,13 +143,13 @@ impl Pusher {
     }
 
     /// Sends what has changed. After a failure, the next push sends everything.
-    async fn push(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) {
+    async fn push(&mut self, cluster: &Cluster<'_>, scope: Scope, confirmed: &BTreeSet<String>) {
         if !self.router.exists() {
             self.start_over();
             return self.push_within(ROUTER_INTERVAL);
         }
         let has_failed_before = self.addresses.is_none();
-        let Err(error) = self.send(cluster, confirmed).await else { return self.error_log.clear() };
+        let Err(error) = self.send(cluster, scope, confirmed).await else { return self.error_log.clear() };
         self.start_over();
         if error.code == ErrorCode::NotNow && !has_failed_before {
             // The router has restarted, and a new pod may be waiting.
@@ -152,19 +165,25 @@ impl Pusher {
         self.addresses = None;
     }
 
-    async fn send(&mut self, cluster: &Cluster<'_>, confirmed: &BTreeSet<String>) -> Result<(), ApiError> {
-        self.send_addresses(cluster).await?;
+    async fn send(
+        &mut self,
+        cluster: &Cluster<'_>,
+        scope: Scope,
+        confirmed: &BTreeSet<String>,
+    ) -> Result<(), ApiError> {
+        self.send_addresses(cluster, scope).await?;
         let update = self.updates.poll(cluster, confirmed.clone());
         self.router.call(Request::UpdatePolicies(Box::new(update))).await.map(drop)
     }
 
     /// Sends the fixed and egress addresses, if they are due or those of the local pods have changed.
-    async fn send_addresses(&mut self, cluster: &Cluster<'_>) -> Result<(), ApiError> {
+    async fn send_addresses(&mut self, cluster: &Cluster<'_>, scope: Scope) -> Result<(), ApiError> {
         let recent = self.addresses.as_ref().filter(|(at, _)| at.elapsed() < RESERVATION_INTERVAL);
         if recent.is_some() && self.updates.are_only_remote() {
             return Ok(());
         }
-        let local = local_addresses(&self.updates, cluster);
+        let only_local = scope == Scope::Node;
+        let local = PodAddresses { only_local, ..local_addresses(&self.updates, cluster) };
         if recent.is_some_and(|(_, sent)| *sent == local) {
             return Ok(());
         }
@@ -216,7 +235,11 @@ impl Caches {
     /// Starts the five watches. `node` is the name of our node.
     fn watch(client: &Client, node: String) -> Self {
         Self {
-            pods: WatchCache::new(client, &(), move |pod: &PodObject| pod.read(&node)),
+            client: client.clone(),
+            node: node.clone(),
+            demand: Demand::default(),
+            scope: Scope::Node,
+            pods: watch_pods(client, node, Scope::Node),
             namespaces: WatchCache::new(client, &ApiResource::erase::<v1::Namespace>(&()), read_namespace),
             nodes: WatchCache::new(client, &ApiResource::erase::<Node>(&()), read_node),
             policies: WatchCache::new(client, &ApiResource::erase::<NetworkPolicy>(&()), |object| {
@@ -229,6 +252,23 @@ impl Caches {
                 |object| policy(Kind::ClusterNetworkPolicy, object),
             ),
         }
+    }
+
+    /// Lists the pods again if the features in use need another scope.
+    fn update_scope(&mut self, keeps_reservations: bool, updates: &mut Updates) {
+        let has_policies = self.policies.values().chain(self.cluster_policies.values()).next().is_some();
+        let scope = self.demand.update(has_policies || keeps_reservations, Instant::now().into_std());
+        if scope == self.scope {
+            return;
+        }
+        match scope {
+            Scope::Node => tracing::info!("watching only the pods of this node"),
+            Scope::Cluster => tracing::info!(has_policies, "watching the pods of all nodes"),
+        }
+        self.scope = scope;
+        self.pods = watch_pods(&self.client, self.node.clone(), scope);
+        // The new cache will not report the pods that are deleted before its list.
+        *updates = Updates::new(rand::random());
     }
 
     /// Reports the first cache that is stale.
@@ -285,6 +325,12 @@ impl Caches {
     }
 }
 
+fn watch_pods(client: &Client, node: String, scope: Scope) -> PodCache {
+    let selector = (scope == Scope::Node).then(|| format!("spec.nodeName={node}"));
+    let events = |client| watch_cache::watch(Api::all(client), selector);
+    WatchCache::with_events(client, "pods", events, move |pod: &PodObject| pod.read(&node))
+}
+
 /// Reads a namespace's snapshot from the API server. A list without a `resourceVersion` is a consistent read.
 async fn read_snapshot(client: Client, namespace: &str) -> Result<Snapshot> {
     let namespaces =
@@ -327,3 +373,6 @@ fn policy(kind: Kind, object: &PolicyObject) -> Object {
         spec: object.spec.clone(),
     }
 }
+
+#[cfg(test)]
+mod tests;

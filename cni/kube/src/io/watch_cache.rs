@@ -48,7 +48,7 @@ pub(crate) struct WatchCache<K, T> {
 impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: PartialEq> WatchCache<K, T> {
     /// Watches a kind in all namespaces. `read` extracts the value to cache from each object.
     pub(crate) fn new(client: &Client, kind: &K::DynamicType, read: impl Fn(&K) -> T + 'static) -> Self {
-        Self::with_events(client, &K::plural(kind), |client| watch(Api::all_with(client, kind)), read)
+        Self::with_events(client, &K::plural(kind), |client| watch(Api::all_with(client, kind), None), read)
     }
 
     /// Follows the events that `events` gets through the client that it is given.
@@ -161,8 +161,10 @@ impl<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static, T: Partial
 /// Lists and then watches, for ever.
 pub(crate) fn watch<K: Resource + Clone + Debug + DeserializeOwned + Send + 'static>(
     api: Api<K>,
+    field_selector: Option<String>,
 ) -> Events<K> {
-    watcher(api, Config::default().timeout(WATCH_SECONDS)).boxed()
+    let config = Config { field_selector, ..Config::default() };
+    watcher(api, config.timeout(WATCH_SECONDS)).boxed()
 }
 
 /// Returns a client that notes when a watch is accepted. The events cannot show that: a quiet watch has none.

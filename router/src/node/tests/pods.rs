@@ -453,6 +453,24 @@ fn a_reservation_ends_after_a_day_without_a_pod() {
 }
 
 #[test]
+fn a_list_of_only_the_local_pods_ends_no_reservation() {
+    let mut bench = Bench::new();
+    bench.set_fixed("ours", &["db"], false);
+    bench.start_pod("db");
+    bench.end_pod("db");
+    bench.set_fixed("ours", &[], false);
+    let local = PodAddresses { cluster: "ours".into(), only_local: true, ..PodAddresses::default() };
+    for _ in 0..2 {
+        bench.now += Duration::from_hours(25);
+        bench.call(Request::SetPodAddresses(local.clone()));
+        bench.quiet();
+    }
+    // The pod may have run on another node until now.
+    bench.set_fixed("ours", &[], false);
+    assert_eq!(bench.node.peers.addresses.allocator.as_ref().unwrap().reserved(), 1);
+}
+
+#[test]
 fn the_problems_of_weft_kube_are_those_of_the_router() {
     let mut bench = Bench::new();
     let problems = |code| vec![weft_api::Problem::error(code, "subject", "message", "remedy")];

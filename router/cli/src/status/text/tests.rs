@@ -112,6 +112,7 @@ pub(crate) fn status() -> Status {
             owned: 524_288,
             used: 3,
             unowned: 0,
+            reserved: 0,
             duplicates: Vec::new(),
             owners: vec![
                 Owner {
