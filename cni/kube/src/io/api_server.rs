@@ -205,7 +205,26 @@ pub(crate) async fn with_timeout<T>(call: impl Future<Output = kube::Result<T>>)
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    /// Only a Cargo feature of `kube` provides this.
+    #[tokio::test]
+    async fn a_list_asks_for_compression() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let client = Client::try_from(Config::new(url.parse().unwrap())).unwrap();
+        tokio::spawn(async move { addresses(&client).await });
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut lines = BufReader::new(stream).lines();
+        let mut headers = Vec::new();
+        while let Some(line) = lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
+            headers.push(line);
+        }
+        assert!(headers.iter().any(|line| line == "accept-encoding: gzip"), "{headers:?}");
+    }
 
     #[test]
     fn host_names_are_skipped_in_node_addresses() {
