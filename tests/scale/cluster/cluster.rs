@@ -37,6 +37,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) hosts: u32,
     pub(crate) router: Host,
     pub(crate) sidecar: Option<Process>,
+    /// What the API server has sent while `weft-kube` started.
+    pub(crate) listed_bytes: Option<u64>,
     /// The router's containers, by application.
     pub(crate) containers: Vec<Local>,
     pub(crate) crowd: Crowd,
@@ -63,6 +65,7 @@ impl<'a> Cluster<'a> {
             hosts,
             router: real_host("measured", fabric, settings, &scripted)?,
             sidecar: None,
+            listed_bytes: None,
             containers: Vec::new(),
             crowd: Crowd::new(scripted.netns(), api.clone())?,
             api_runtime: runtime_in(scripted.netns())?,
@@ -77,8 +80,10 @@ impl<'a> Cluster<'a> {
         cluster.crowd.join(&cluster.router, hosts, settings.containers)?;
         cluster.wait_for_peers(&cluster.router)?;
         cluster.apply_policies()?;
+        let before = cluster.api.as_ref().map_or(0, ApiServer::sent_bytes);
         cluster.start_sidecar()?;
         cluster.meter()?.wait_for_rest()?;
+        cluster.listed_bytes = cluster.api.as_ref().map(|api| api.sent_bytes() - before);
         Ok(cluster)
     }
 

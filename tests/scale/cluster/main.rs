@@ -112,6 +112,9 @@ fn measure(fabric: &Fabric, settings: &Settings, column: &mut Column) -> Result<
     let mut cluster = Cluster::new(fabric, settings, column.hosts, column.mode == KUBERNETES)?;
     println!("  the router is process {}, in {}", cluster.router.running()?.pid(), fabric.home().display());
     measurements::heap(&cluster, column)?;
+    if let Some(bytes) = cluster.listed_bytes {
+        column.record(table::Row::ApiBytes, bytes as f64 / 1e6);
+    }
     for (name, measurement) in MEASUREMENTS {
         if settings.measurements.contains(&name) {
             println!("  {name}");
