@@ -32,13 +32,29 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 use serde::ser::{Serialize, Serializer};
 
 /// An Ethernet address.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct MacAddr([u8; 6]);
 
 /// The error for a string that is not six colon-separated hex octets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a MAC address; expected six hex octets separated by colons")]
 pub struct InvalidMac(pub String);
+
+/// The order of the octets. A derived one would call `memcmp` at each step through a large FDB.
+impl Ord for MacAddr {
+    #[inline]
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        let number = |[a, b, c, d, e, f]: [u8; 6]| u64::from_be_bytes([a, b, c, d, e, f, 0, 0]);
+        number(self.0).cmp(&number(other.0))
+    }
+}
+
+impl PartialOrd for MacAddr {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl MacAddr {
     /// The broadcast address.

@@ -176,6 +176,16 @@ impl Arbiter {
         Some(claims.filter(has_won_before).min_by_key(Claim::seniority).unwrap_or(first).peer)
     }
 
+    /// Whether a router other than `peer` keeps an address.
+    pub fn is_won_by_another(&self, address: Ipv4Addr, peer: PeerName) -> bool {
+        // The usual case needs no search among the leases of the whole cluster.
+        let is_listed = self.listings.get(&peer).is_some_and(|listing| listing.leases.contains_key(&address));
+        if is_listed && !self.contested.contains(&address) {
+            return false;
+        }
+        self.winner(address).is_some_and(|winner| winner != peer)
+    }
+
     /// The addresses that have several leases, or a lease that has yielded to one that has since ended.
     pub fn contested(&self) -> impl Iterator<Item = Ipv4Addr> + '_ {
         self.contested.iter().copied()

@@ -187,7 +187,8 @@ impl Network {
                 self.outputs.push_back(output);
                 continue;
             };
-            if let Command::Use { peer, path: Some(_) } = command {
+            // Frames for a peer whose endpoints are unknown would be flooded to all others.
+            if let Command::Measure { peer, .. } = command {
                 commands.push(Command::Endpoints { peer, macs: self.macs(peer).collect(), flooded: true });
             }
             commands.push(command);
@@ -295,12 +296,15 @@ impl Network {
     /// Returns the desired kernel state for a peer; `None` if the peer is gone or belongs to another cluster.
     fn remote(&self, peer: PeerName) -> Option<Remote> {
         let entries = &self.mesh.record(peer)?.entries;
-        let pinned = |mac| entries.get::<Endpoint>(&mac).readable().filter(|endpoint| endpoint.is_pinned);
-        let addresses = |mac| (mac, Vec::from_iter(pinned(mac).unwrap_or_default().addresses));
-        self.forwarding
-            .datapaths
-            .peer(peer)?
-            .remote(self.locator.locations.behind(peer).map(addresses).collect())
+        let mut endpoints: BTreeMap<_, _> = self.macs(peer).map(|mac| (mac, Vec::new())).collect();
+        for (mac, endpoint) in entries.readable::<Endpoint>() {
+            if endpoint.is_pinned
+                && let Some(addresses) = endpoints.get_mut(&mac)
+            {
+                *addresses = Vec::from_iter(endpoint.addresses);
+            }
+        }
+        self.forwarding.datapaths.peer(peer)?.remote(endpoints)
     }
 
     /// Returns the multicast groups to send to a peer; `None` for all. An endpoint that is not pinned may bridge or route

@@ -34,7 +34,7 @@ pub(super) fn claims(
     arbiter: &Arbiter,
 ) -> Claims {
     let is_lost = |address: &IpAddr| match address.to_canonical() {
-        IpAddr::V4(address) => arbiter.winner(address).is_some_and(|winner| winner != peer),
+        IpAddr::V4(address) => arbiter.is_won_by_another(address, peer),
         IpAddr::V6(_) => false,
     };
     let kept = endpoints.into_iter().filter(|(_, endpoint)| !endpoint.addresses.iter().any(is_lost));
@@ -47,6 +47,8 @@ pub(super) fn claims(
 pub(super) struct Locations {
     all: BTreeSet<(MacAddr, Claim, PeerName)>,
     of_peer: BTreeMap<PeerName, Claims>,
+    /// The addresses that have several claims. Every other one needs no lookup in `all`.
+    contested: BTreeSet<MacAddr>,
 }
 
 impl Locations {
@@ -59,7 +61,14 @@ impl Locations {
             self.all.remove(&(*mac, *claim, peer));
         }
         self.all.extend(announced.difference(&before).map(|(mac, claim)| (*mac, *claim, peer)));
-        affected.extend(changed.iter().filter_map(|(mac, _)| self.owner(*mac)));
+        for (mac, _) in changed {
+            affected.extend(self.owner(mac));
+            if self.claims_on(mac).nth(1).is_some() {
+                self.contested.insert(mac);
+            } else {
+                self.contested.remove(&mac);
+            }
+        }
         if !announced.is_empty() {
             self.of_peer.insert(peer, announced);
         }
@@ -74,7 +83,7 @@ impl Locations {
     /// Returns the MAC addresses that a peer owns.
     pub(super) fn behind(&self, peer: PeerName) -> impl Iterator<Item = MacAddr> + '_ {
         let announced = self.of_peer.get(&peer).into_iter().flatten().map(|(mac, _)| *mac);
-        announced.filter(move |mac| self.owner(*mac) == Some(peer))
+        announced.filter(move |mac| !self.contested.contains(mac) || self.owner(*mac) == Some(peer))
     }
 
     /// Returns the move counter with which a MAC address that has arrived at `peer` is announced.

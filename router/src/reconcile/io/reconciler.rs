@@ -307,7 +307,7 @@ impl Reconciler {
         self.changed.inner_mtus = self.status.problems.of(Component::InnerMtu).is_some();
         self.changed.vips =
             self.fastpath.vips.renew(&host.rules.vips, |held| held.needs_router).await.is_err();
-        for report in self.drops.read(&mut self.fastpath.firewall, host.enforcement.has_tables()) {
+        for report in self.drops.read(&mut self.fastpath.firewall, &host.enforcement) {
             self.report(report).await;
         }
     }

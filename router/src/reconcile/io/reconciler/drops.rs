@@ -3,32 +3,42 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use weft_fastpath::Firewall;
 use weft_fastpath::drops::Dropped;
+use weft_fastpath::{Enforcement, Firewall};
 
 use crate::io::clock;
 use crate::reconcile::KernelReport;
 
 /// The maximum number of denied connections reported per poll. Further ones wait for the next poll.
 const DENIED_LIMIT: usize = 100;
+/// A reading dumps all rules, so for this many isolated containers a host skips one more poll.
+const CONTAINERS_PER_POLL: usize = 25;
+const MOST_SKIPPED: usize = 3;
 
 /// The kernel's denied connections that have been reported.
 pub(super) struct Drops {
     denied: BTreeSet<(u8, SocketAddr, SocketAddr)>,
+    /// The number of polls to skip before the next reading.
+    skipped: usize,
 }
 
 impl Drops {
     pub(super) fn new(firewall: &Firewall) -> Self {
-        Self { denied: firewall.denied().unwrap_or_default() }
+        Self { denied: firewall.denied().unwrap_or_default(), skipped: 0 }
     }
 
     /// Returns reports of the changes since the last poll.
-    pub(super) fn read(&mut self, firewall: &mut Firewall, has_policies: bool) -> Vec<KernelReport> {
+    pub(super) fn read(&mut self, firewall: &mut Firewall, enforcement: &Enforcement) -> Vec<KernelReport> {
+        if self.skipped > 0 {
+            self.skipped -= 1;
+            return Vec::new();
+        }
+        self.skipped = (enforcement.count() / CONTAINERS_PER_POLL).min(MOST_SKIPPED);
         let more = firewall.newly_dropped();
         let mut reports = Vec::new();
         // Reread the kernel's set of denied connections even without new drops, so that a connection that has expired
         // from the set is reported again the next time it is denied.
-        if has_policies && (!more.totals.is_empty() || !self.denied.is_empty()) {
+        if enforcement.has_tables() && (!more.totals.is_empty() || !self.denied.is_empty()) {
             reports.extend(self.read_denied(firewall));
         }
         if more != Dropped::default() {
