@@ -72,6 +72,8 @@ fn a_link_that_breaks_is_bypassed_and_used_again_when_it_heals() -> Result<()> {
         hosts[2].attach(&mut c3)?;
         wait_reaches(c1.netns(), c3.address(), Duration::from_secs(5))?;
         fabric.cut(&hosts[0], &hosts[2])?;
+        // Without traffic, the path would be checked only every ten seconds.
+        wait_reaches(c1.netns(), c3.address(), Duration::from_secs(5))?;
         hosts[0].wait_status("host3 is two hops away", Duration::from_secs(5), |status| {
             host::peer(status, "host3").is_some_and(|peer| peer["hops"] == 2 && peer["reachable"] == true)
         })?;
